@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, Protocol, TypedDict, TypeVar
 
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
-from ddb.protocol.phrases import LARGE_RANGES, LEASE_GRANT, LONG_REPLY, MANY_RANGES
+from ddb.protocol.phrases import LEASE_GRANT
 
 T = TypeVar("T")
 IN_PYTHON: Final = {
@@ -21,13 +21,6 @@ IN_PYTHON: Final = {
     LEASE_GRANT: "`db.lease`",
 }
 """Maps the protocol's names in a server's error messages to the Python client's names. `explain` replaces them."""
-BEFORE_UPGRADE: Final = {
-    LONG_REPLY: "sessions support replies of any size",
-    LARGE_RANGES: "each key read by `tx.items` counts only once towards this limit",
-    MANY_RANGES: "`tx.items` can read up to 20 ranges (two conditions each)",
-}
-"""Maps fragments of the errors that only a cluster of 5.0.0 gives to the relaxed rule that an upgrade brings. The
-client adds this advice, because nodes of all versions must word these errors identically."""
 
 
 class Condition(TypedDict, total=False):
@@ -185,10 +178,7 @@ def listed(given: Iterable[T], wanted: str) -> list[T]:
 
 
 def with_advice(message: str) -> str:
-    """The `message` of a server's error, with advice if it asks for credentials, or if an upgrade lifts a limit."""
-    for part, rule in BEFORE_UPGRADE.items():
-        if part in message:
-            return f"{message} After `ddb upgrade` to 5.1.0 or later, {rule}."
+    """The `message` of a server's error, with advice if it asks for credentials."""
     option = "`--credentials FILE`."
     return message.replace(option, f"{option} In Python, pass `credentials=FILE` to `connect`.")
 

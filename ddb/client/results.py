@@ -273,8 +273,6 @@ def scan_result(reply: Mapping[str, Any]) -> ScanResult:
 
 def columns(reply: Mapping[str, Any]) -> Columns:
     """Read a reply to a `scan` with `columns`."""
-    if "items" in reply:  # nodes before 5.7.0 ignore that field
-        return Columns([row["key"] for row in reply["items"]], _values(reply), reply["more"], reply["rev"])
     keys = reply["keys"]
     values = from_reply(reply["values"]) if "values" in reply else [None] * len(keys)
     if len(values) != len(keys):

@@ -152,13 +152,13 @@ class Admission:
         return 2 * len(vouching) > len(voters)
 
     def _check_version(self, introduction: Introduction) -> None:
-        """Raise BadRequest if the other node's version of ddb is too old or too new for the cluster's feature level."""
+        """Raise BadRequest if the other node's release is too old, or doesn't know the cluster's feature level."""
         id = introduction["id"]
         name = introduction["name"]
-        if upgrades.is_without_levels(introduction):
+        if upgrades.is_too_old(introduction):
             why = upgrades.mixed_cluster(f"{name[:100]!r} at {introduction['address'][:300]}")
-            # Refusing its connection is not enough. Version 4.0.0 checks no feature levels, so it would still accept
-            # messages on the connection that this node opens. Close that one, too.
+            # Refusing its connection is not enough. The old node would still accept messages on the connection that
+            # this node opens, so close that one, too.
             if self._contacts.block_too_old(id, why):
                 log.error("%s", why)
                 self._disconnect(id)

@@ -118,7 +118,7 @@ class Advertising:
         is_named_here = source == reply.get("to") and not is_numeric(registry)
         if reply.get("resolves") is True:
             host = self._this_host.name()
-        # Behind NAT or a tunnel, the registry sees an address that is not ours. Before 5.6.0, it reports none.
+        # Behind NAT or a tunnel, the registry sees an address that is not ours.
         elif can_advertise(source, self._settings.host) and self._this_host.has(source) and not is_named_here:
             host = self._this_host.stable(source)
         identity.address = wire.format_address(host, port)

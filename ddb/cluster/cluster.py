@@ -154,7 +154,7 @@ class Cluster:
         if bind_host is None or (is_numeric(bind_host) and not is_private):
             saved.set_options(settings)
         self._own_address = OwnAddress(identity, state.raft, self.peers, saved, system.this_host, settings)
-        self.renewal = Renewal(identity, self.peers, discovery, system.this_host, self._own_address.adopt)
+        self.renewal = Renewal(identity, self.peers, discovery, system.this_host)
         if discovery is not None:
             discovery.on_open = self._own_address.on_open
             discovery.on_accepted = self.fence.on_accepted
@@ -320,7 +320,7 @@ class Cluster:
             "to": to,
             "version": 1,
             "levels": LEVELS,
-            "events": True,  # this node shares recent events (tracing/events.py)
+            "events": True,  # 5.9.0 shares its recent events only with nodes that say this
             "certified": self._identity.has_certificate,
             "pending": self.renewal.is_pending,
             "callers": {id: one.address for id, one in self.contacts.callers().items()},

@@ -31,8 +31,8 @@ from ddb.security.joining import REGISTRY
 NEWCOMER_S: Final = 1.0
 CALLER_S: Final = 1.0  # a refused node retries five times a second, so it counts as a caller for this long
 SHARE_EVERY_S: Final = 5.0  # how often a node that isn't registered repeats where its callers are
-TOO_OLD_S: Final = 2.0  # a node of version 4.0.0 counts as gone when it has not introduced itself for so long
-TOO_OLD_MAX: Final = 100  # at most this many nodes of version 4.0.0 are remembered
+TOO_OLD_S: Final = 2.0  # a node that is too old counts as gone when it has not introduced itself for so long
+TOO_OLD_MAX: Final = 100  # at most this many such nodes are remembered
 
 
 class Contacts:
@@ -59,7 +59,7 @@ class Contacts:
         self._newcomers: dict[str, Contact] = {}  # by id: the newcomers that followers have reported to this leader
         self._callers: dict[str, Contact] = {}  # by id, for CALLER_S after each introduction
         self._share_at = 0.0
-        self._too_old: dict[str, tuple[str, float]] = {}  # by id: why a node of 4.0.0 was last refused, and when
+        self._too_old: dict[str, tuple[str, float]] = {}  # by id: why an old node was last refused, and when
         self._term_at_start = state.raft.term
         self.discovery: Discovery | None = None
         if registry is not None:
@@ -258,17 +258,15 @@ class Contacts:
         """Stand in for a registry that is down, and forget newcomers that no follower has reported lately."""
         if now >= self._share_at and not self.is_registered():
             self._share_at = now + SHARE_EVERY_S
-            # A note would make a version before 5.7.0 close the connection.
-            if all("callers" in one for one in self._peers.introductions().values()):
-                self._peers.send_notes()
+            self._peers.send_notes()
         self._newcomers = {
             id: contact for id, contact in self._newcomers.items() if now - contact.given_at < NEWCOMER_S
         }
 
-    # --- nodes of version 4.0.0 ---------------------------------------------------------------------------------
+    # --- nodes that are too old ---------------------------------------------------------------------------------
 
     def block_too_old(self, id: str, why: str) -> bool:
-        """Stop connecting to the node `id`, which runs version 4.0.0, for as long as it keeps introducing itself.
+        """Stop connecting to the node `id`, whose release is too old, for as long as it keeps introducing itself.
         Returns whether this call has begun the block."""
         known = self._recently_too_old()
         is_new = id not in known
@@ -278,7 +276,7 @@ class Contacts:
         return is_new
 
     def unblock(self, id: str) -> None:
-        """Allow connections to the node `id` again, because it no longer runs version 4.0.0."""
+        """Allow connections to the node `id` again, because it has been upgraded."""
         self._too_old.pop(id, None)
 
     def _recently_too_old(self) -> dict[str, tuple[str, float]]:

@@ -12,7 +12,7 @@ Invariants:
 - C' may lack writes that C acknowledged, but a voter that released C has them. So B admits C' only if B or C' has a log
   as recent as the releasing voters had. Otherwise, B and C' could elect a leader that lacks those writes.
 - The more recent of those two logs says who the voters are, because B may have missed a change of membership.
-- The operator can skip the releases and the log check with --accept-new-address. Nodes before 5.8.0 always skip them.
+- The operator can skip the releases and the log check with --accept-new-address.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ class Claim(NamedTuple):
     is_forwarded: bool  # it doesn't listen on the port that it advertises
     has_moved: bool  # a node without data must refuse it
     is_vouched_for: bool  # a voter has admitted it, or the operator has consented
-    released_by: Collection[str] | None  # None before 5.8.0
+    released_by: Collection[str]
     lacks: list[int]  # the log end of a releasing voter, if its own log is less recent
-    log_end: list[int]  # this field and the next two are empty before 5.9.0
+    log_end: list[int]
     voters: Collection[str]
     listed_at: str  # its address in its own configuration
 
@@ -78,7 +78,7 @@ class Claim(NamedTuple):
             is_forwarded=get("forwarded") is True,
             has_moved=get("moved") is True,
             is_vouched_for=get("vouched") is True,
-            released_by=_list_of(str, get("released_by")) if "released_by" in introduction else None,
+            released_by=_list_of(str, get("released_by")),
             lacks=_list_of(int, get("lacks")),
             log_end=_list_of(int, get("log_end")),
             voters=_list_of(str, get("voters")),
@@ -119,8 +119,6 @@ def decide_move(claim: Claim, known: Knowledge) -> Move:
     has_same_address = claim.address == address
     is_in_place = has_same_address and claim.source in (wire.parse_address(address)[0], known.source)
     is_other_connected = known.connected not in (None, claim.start)
-    if claim.released_by is None:  # before 5.8.0, a node can't collect releases
-        return Move.COPY if is_other_connected and not is_in_place else Move.ADMIT
     if is_other_connected:
         if not has_same_address:
             return Move.COPY
@@ -179,7 +177,7 @@ class Moves:
         self._admitted: dict[str, str] = {}  # by member: the incarnation that this process last admitted
         self._asking: set[str] = set()
         # By member: the incarnation that answered at the member's address, and the time of the answer. The incarnation
-        # is "" if nobody answered, and "older" if the reply named none.
+        # is "" if nobody answered, and "unnamed" if the reply named none.
         self._answers: dict[str, tuple[str, float]] = {}
         # By member: the new address, the time of the first refusal, and the time when this entry expires.
         self._waiting: dict[str, tuple[str, float, float]] = {}
@@ -259,7 +257,7 @@ class Moves:
     def _ask(self, id: str, address: str) -> None:
         def on_reply(_: str, reply: dict[str, Any]) -> None:
             self._asking.remove(id)
-            self._answers[id] = str(reply.get("start", "older")) if reply else "", self._now()
+            self._answers[id] = str(reply.get("start", "unnamed")) if reply else "", self._now()
 
         if id not in self._asking:
             self._asking.add(id)

@@ -62,7 +62,7 @@ class OwnAddress:
         self._source = ""  # the IP address from which this node has reached another host since then
         # The members that have used the advertised address.
         self._confirmed_by = identity.data.identity.seen.keys() - saved.unconfirmed_by
-        self._reached_at: dict[str, str] = {}  # by member: the IP address that it last used; "" before 5.7.0
+        self._reached_at: dict[str, str] = {}  # by member: the IP address that it last used
         self._failing: set[str] = set()  # the members whose last attempt at the advertised address failed
         self._failing_s = 0.0
         self._reported_at = 0.0
@@ -99,7 +99,7 @@ class OwnAddress:
         lost = self._saved.lost_ips
         if back := next(filter(self._this_host.has, lost), None):
             self._reached_at.clear()
-            self.adopt(back, "this host has its previous address again", lost[: lost.index(back)])
+            self._adopt(back, "this host has its previous address again", lost[: lost.index(back)])
         if not self.is_lost:
             self._owned_at = now
             self._source = ""
@@ -110,7 +110,7 @@ class OwnAddress:
         if can_advertise(ip, self._wildcard) and self._this_host.has(ip):
             self._reached_at.clear()
             lost = [*self._saved.lost_ips, self._identity.host]
-            self.adopt(self._this_host.stable(ip), "this host no longer has that address", lost[-LOST_IPS_MAX:])
+            self._adopt(self._this_host.stable(ip), "this host no longer has that address", lost[-LOST_IPS_MAX:])
 
     def _has_other_hosts(self) -> bool:
         hosts = {wire.parse_address(member.address)[0] for member in self._raft.config.members}
@@ -144,7 +144,7 @@ class OwnAddress:
             is_external = self._identity.host == self._saved.external_ip
             is_confirmed = 2 * len(confirmed) > len(confirmed | witnesses) and not is_external
             if self._failing_s >= (CONFIRMED_S if is_confirmed else GUESS_S):
-                self.adopt(ip, "other members can't reach it there")
+                self._adopt(ip, "other members can't reach it there")
 
     def _record(self, peer: str) -> None:
         introductions = self._peers.introductions()
@@ -154,14 +154,14 @@ class OwnAddress:
         self._failing.discard(peer)
         if report.get("failed") == address:
             self._failing.add(peer)
-        elif report.get("works", address) == address:  # versions before 5.7.0 use only the advertised address
+        elif report.get("works") == address:
             self._confirmed_by.add(peer)
         known = introductions.keys() | {member.id for member in self._raft.config.members}
         self._reached_at = {id: ip for id, ip in self._reached_at.items() if id in known}
         self._confirmed_by &= known
         self._failing &= known
 
-    def adopt(self, host: str, why: str, lost_ips: Sequence[str] = ()) -> None:
+    def _adopt(self, host: str, why: str, lost_ips: Sequence[str] = ()) -> None:
         """Advertise `host` from now on, unless one of `lost_ips` comes back."""
         identity = self._identity
         old = identity.address

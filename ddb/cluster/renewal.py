@@ -7,7 +7,7 @@ certificate belongs to. Clients also check the address, so they use the other no
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -17,7 +17,6 @@ from ddb.errors import StartupError
 from ddb.net.inquiry import TIMEOUT_S, inquire
 from ddb.net.peers import Peers
 from ddb.net.this_host import ThisHost
-from ddb.protocol.phrases import OP_MUST_BE
 from ddb.security.joining import REGISTRY, install_renewed
 from ddb.util.log_once import LogOnce
 
@@ -27,22 +26,13 @@ WITH_CODE: Final = "restart the node with --join and a new code from `ddb invite
 
 
 class Renewal:
-    """Keeps the certificate of `identity` valid for its address. `adopt(host, why)` changes that address."""
+    """Keeps the certificate of `identity` valid for its address."""
 
-    def __init__(
-        self,
-        identity: NodeIdentity,
-        peers: Peers,
-        discovery: Discovery | None,
-        this_host: ThisHost,
-        adopt: Callable[[str, str], None],
-    ) -> None:
+    def __init__(self, identity: NodeIdentity, peers: Peers, discovery: Discovery | None, this_host: ThisHost) -> None:
         self._identity = identity
         self._peers = peers
         self._discovery = discovery
         self._this_host = this_host
-        self._adopt = adopt
-        self._may_use_name = identity.is_automatic
         self._ask_at = 0.0
         self._failure = ""  # why the last attempt failed
         self._log_once = LogOnce()
@@ -84,9 +74,6 @@ class Renewal:
                 self._log_once.new()
                 self._peers.send_notes()
                 return
-        if reason.startswith(OP_MUST_BE):
-            reason = "the registry must be upgraded to 5.7.0"
-            self._try_name()
         failure = (
             f"Could not renew the certificate of {self._identity.name} for {ip}: {reason.rstrip('.')}. If this "
             f"persists, {WITH_CODE}."
@@ -94,19 +81,6 @@ class Renewal:
         if failure == self._failure and self._log_once.new(failure):  # a single refusal is normal just after a start
             log.warning("%s", failure)
         self._failure = failure
-
-    def _try_name(self) -> None:
-        """With an older registry, the only certified address left may be the host name. Try it at most once."""
-        assert self._discovery is not None and self._identity.certificate is not None
-        name = self._this_host.name()
-
-        def on_reply(reply: dict[str, Any]) -> None:
-            if reply.get("resolves") is True:
-                self._adopt(name, "its certificate covers that name")
-
-        if self._may_use_name and self._identity.certificate.covers(name):
-            self._may_use_name = False
-            self._discovery.ask({"op": "resolve", "id": self._identity.id, "host": name}, on_reply)
 
     def pending(self) -> dict[str, tuple[str, str]]:
         """By id, the name and address of each node with a pending certificate, among this one and its peers."""

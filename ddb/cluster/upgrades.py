@@ -8,7 +8,10 @@ member knows the new one. From then on, older versions can't take part.
 If you add a feature that an older version would not understand, raise the second number of LEVELS
 (protocol/grammar.py), and use the feature only once `Configuration.level` has reached that number.
 
-Version 4.0.0 is from before the levels, and its nodes can't work with later ones. They are upgraded together.
+Two rules keep the number of versions that must work together small:
+- A node refuses the nodes of releases before OLDEST_PEER, as does a client (client/transport/handshake.py).
+- So every node that a leader admits knows LEVEL_MIN, and the leader raises an older cluster to that level with its
+  first entry (raft.py). It doesn't wait for absent members, which must be upgraded before they return.
 """
 
 from __future__ import annotations
@@ -19,19 +22,19 @@ from typing import Any
 
 from ddb.errors import BadRequest
 from ddb.protocol.messages import Configuration
-from ddb.util.version import __version__
+from ddb.util.version import OLDEST_PEER, __version__
 
 
-def is_without_levels(introduction: Mapping[str, Any]) -> bool:
-    """Whether `introduction` comes from a node of version 4.0.0, which has no feature levels."""
-    return "levels" not in introduction
+def is_too_old(introduction: Mapping[str, Any]) -> bool:
+    """Whether `introduction` comes from a release before OLDEST_PEER. It names no release, but those lack a field."""
+    return "log_end" not in introduction
 
 
 def mixed_cluster(old_node: str) -> str:
-    """The error message with which a node of version 4.0.0 is refused."""
+    """The error message with which such a node is refused."""
     return (
-        f"Node {old_node} runs ddb 4.0.0, which can't share a cluster with ddb {__version__}: stop all 4.0.0 nodes, "
-        "then restart them with the new version."
+        f"Node {old_node} runs a release before {OLDEST_PEER}, which can't share a cluster with ddb {__version__}: "
+        "stop all older nodes, then restart them with the new version."
     )
 
 

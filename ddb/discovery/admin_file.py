@@ -34,7 +34,7 @@ class AdminFile:
 
     def __init__(self, path: Path, addresses: Sequence[str]) -> None:
         self._path = path
-        # Clients try the last address first, and those before 5.6.0 try no other.
+        # Clients try the last address first.
         self._servers = tuple(f"registry={address}" for address in reversed(addresses))
         self._recorded: dict[str, object] = {}  # by node id; most registrations change nothing
 

@@ -129,8 +129,7 @@ class Gatekeeper:
         """Remember `node` if it has the data of another cluster, to which an unused one would give way."""
         holds = node.holds
         is_other = node.cluster not in (self._cluster, *self._bootstrap.grant.replaced)
-        # An older node can't report that it is unused. But such a node leaves after its first refusal.
-        has_data = not holds.unused and (node.id in self._warned_of if holds.members is None else holds.members > 0)
+        has_data = bool(holds.members) and not holds.unused
         is_trusted = connection.is_encrypted or not self._security.has_authority
         if is_other and has_data and is_trusted and not holds.is_suspect:
             self._rival = node

@@ -25,7 +25,7 @@ Request = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Holdings:
-    """A node's summary of its data, which helps to choose between two clusters. Nodes before 5.7.0 send none."""
+    """A node's summary of its data, which helps to choose between two clusters. A request may leave it out."""
 
     members: int | None = None
     voters: int = 0

@@ -117,7 +117,7 @@ class Discovery:
         self._schedule(timeout_s, partial(self._channel.end, f"no response within {timeout_s:g} s"))
 
     def _resolved(self, reply: dict[str, Any]) -> None:
-        if reply.get("error") not in (None, BadRequest.code):  # before 5.6.0, `resolve` is a bad request
+        if reply.get("error") not in (None, BadRequest.code):  # after a bad request, `register` finds the cause
             self._registered(reply)
         elif self.settle_address is not None and not self._closed:
             self.settle_address(reply)

@@ -109,7 +109,7 @@ class Outbound:
     def _on_open(self) -> None:
         self._opened_at = self._peers.loop.now()
         self._peers.events.opened(self.channel.ends)
-        self._introduce(self.channel, welcome=True)
+        self._introduce(self.channel, welcome=True)  # 5.9.0 sends a welcome only on request
         if not self._peers.silent:
             self.open = True
             self._peers.events.connected(self._peer)

@@ -10,11 +10,10 @@ gives the reason for a refusal and closes. After the introduction, each frame is
 
 On a slow link, a message waits behind all data that was sent before it, in buffers that the sender can't see. A
 heartbeat that waits there causes an election. So a member that was welcomed opens a second, *urgent* connection, for
-the short messages that need no order. If one of the two breaks, the other is closed, too. Versions before 5.2.0 neither
-ask for a welcome nor give one, and all messages to and from them share one connection.
+the short messages that need no order. If one of the two breaks, the other is closed, too.
 
 A member can update its introduction with a *note*, which has its current address and says how it reaches the other
-side (routes.py). A version before 5.7.0 responds by closing the connection, and so gets a new introduction instead.
+side (routes.py).
 """
 
 from __future__ import annotations
@@ -194,9 +193,7 @@ class Peers:
         if introduction.get("urgent") is True:
             self._accept_urgent(peer, channel)
             return
-        # Send a welcome only if it was asked for. A version before 5.2.0 would mistake any reply for a refusal.
-        if introduction.get("welcome") is True:
-            channel.send(wire.frame(OK))
+        channel.send(wire.frame(OK))  # the welcome
         self.heard_of(contact)
         old = self._inbound.get(peer)
         self._inbound[peer] = _Inbound(channel, contact, introduction, channel.ends)

@@ -48,7 +48,7 @@ class FreeSpace(enum.IntEnum):
 
     NOTHING = 0  # no client's write; votes and changes of the configuration are still saved
     REMOVALS = 1  # writes that only remove data, and completions of a queue's items
-    WORKERS = 2  # also sessions, leases and takes; members up to 5.3.0 read this as REMOVALS
+    WORKERS = 2  # also sessions, leases and takes
     EVERYTHING = 3
 
 
@@ -72,7 +72,7 @@ class Configuration:
     removed: tuple[str, ...] = ()  # ids of nodes, and names of machines, that may never come back
     secured: bool = False  # members and clients must speak TLS
     level: int = 1  # the feature level: members use only the features of this level (cluster/upgrades.py)
-    # The clusters from which this one was restored or recovered, oldest first. Releases before 5.9.0 drop this field.
+    # The clusters from which this one was restored or recovered, oldest first.
     ancestors: tuple[str, ...] = field(default=(), compare=False)
     voters: tuple[str, ...] = field(init=False, compare=False, repr=False)  # the sorted ids of the members that vote
 
@@ -261,8 +261,8 @@ class ReadRequest(RaftMessage):
 class ReadReply(RaftMessage):
     """The answer to a ReadRequest: the follower may answer those reads once it has applied the log up to `index`.
     `steady_ms` is the leader's monotonic clock when it replied, or a little earlier. `expiry_ms` is its expiry clock
-    (replica/running_clock.py), or 0 from a version before 5.3.0. `in_doubt` is the index of the last write whose client
-    may have given up (replica/in_doubt.py), if that is beyond `index`. Versions before 5.8.0 ignore it."""
+    (replica/running_clock.py). `in_doubt` is the index of the last write whose client may have given up
+    (replica/in_doubt.py), if that is beyond `index`."""
 
     ticket: int
     index: int

@@ -21,9 +21,6 @@ LEASE_GRANT: Final = "lease_grant"
 LONG_REPLY: Final = "where a session keeps"
 LARGE_RANGES: Final = "The ranges in these conditions have"
 
-# In an error that only 5.0.0 sends.
-MANY_RANGES: Final = "more than 20 conditions on ranges"
-
 # In the registry's error for an operation that only nodes support.
 OP_MUST_BE: Final = "`op` must be"  # at the start
 REFUSED_BY_REGISTRY: Final = "because this is the registry"

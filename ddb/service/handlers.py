@@ -252,7 +252,7 @@ class NodeService:
         """Reply with this node's name and its clock for deadlines. Start heartbeats if the client asks for them."""
         reply: Request = {"ok": True, "node": self._identity.name, "time": self._wall_ms() / 1000}
         reply["clock"] = self._clock.read_ms()
-        reply["newest_level"] = LEVELS[-1]  # so that a client sends no field that this version would ignore
+        reply["newest_level"] = LEVELS[-1]  # a client of 5.9.0 needs this to send a `ttl` or a queue's request
         if request.get("heartbeats") is True and self._heartbeats.add(responder):
             raft = self._state.raft
             reply |= {

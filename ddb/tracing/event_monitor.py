@@ -50,16 +50,11 @@ class EventMonitor:
             self._check_contact(self._leader, now)
         if self._leader is None:
             self._await_leader(now)
-        # For each connected member: whether it records events, which those before 5.7.0 don't.
-        records = {
-            id: introduction.get("events") is True
-            for id, introduction in self._peers.introductions().items()
-            if self._state.reaches(id) and self._raft.config.member(id)
-        }
-        # The leader reports on the members. If it can't, the followers do, although they only see connections.
-        if self._leader and not is_leaving and (self._state.is_leader or records.get(self._leader.id) is False):
+        if self._leader and not is_leaving and self._state.is_leader:
             self._check_members(now, others_leaving)
-        self._events.share([id for id in records if records[id]])
+        self._events.share(
+            [id for id in self._peers.introduced() if self._state.reaches(id) and self._raft.config.member(id)]
+        )
 
     def _check_contact(self, leader: Member, now: float) -> None:
         raft = self._raft

@@ -248,7 +248,7 @@ class _Member:
         self.answered_at = float("-inf")
         self.status: dict[str, Any] | None = None
         self.links: dict[str, Any] = {}
-        self.log: dict[str, Any] | None = None  # the end of the member's log; version 5.0.0 does not report it
+        self.log: dict[str, Any] | None = None  # the end of the member's log
         self.is_isolated = False
         self.reply_by = 0.0
         self._collect = collect
@@ -267,7 +267,7 @@ class _Member:
         """Handle the member's encoded reply to a poll."""
         reply = wire.decode_trusted(body)
         if reply.get("ok") is False:
-            self.done = True  # the member is shutting down, or its version has no traces
+            self.done = True  # the member is shutting down
         else:
             self.take(reply)
 

@@ -23,7 +23,7 @@ class Age(NamedTuple):
 
     @classmethod
     def from_reply(cls, reply: Mapping[str, Any], name: str = "age") -> Age:
-        """The age in the field `name`. A node up to 5.3.0 sends none."""
+        """The age in the field `name`. It is unknown if the field is missing."""
         return cls(reply.get(name), reply.get(f"{name}_is_exact", False))
 
     def fields(self, name: str, unit: str = "") -> dict[str, Any]:

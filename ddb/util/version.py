@@ -1,3 +1,4 @@
 """The version of ddb."""
 
-__version__ = "5.9.0"
+__version__ = "6.0.0"
+OLDEST_PEER = "5.9.0"  # nodes and clients refuse a node of an older release (cluster/upgrades.py)

@@ -36,7 +36,7 @@ async function loadOlder(mine) {
   await sleep(0); // parsing a large reply took a while
   const items = [];
   for (const [at, change] of (reply.changes ?? []).entries()) {
-    // A node of an earlier release sends no `previous`. The next change stands in, unless there may be a gap before it.
+    // If the history lacks `previous`, the next change stands in, unless there may be a gap before it.
     const next = reply.changes[at + 1];
     const before = change.previous === undefined ? next?.rev >= reply.oldest && next : change.previous;
     const [old, now] = [await versionOf(before), await versionOf(change)];

@@ -90,7 +90,6 @@ export async function showHealth() {
   timer = setTimeout(showHealth, leaderOf(members) || !isSeen() ? SAMPLE_MS : OUTAGE_POLL_MS);
   if (!isSeen()) return;
   const failure = replies.every((reply) => !reply.ok) && replies[0];
-  // A node before 5.8.0 can't answer without a leader.
   say($("#outdated"), failure ? `Events and plots could not be updated. ${failure.message}` : "");
   showMembers();
   showPlots(showTimeline(replies));
@@ -122,11 +121,10 @@ function showPlots(timeline) {
   if (!times.length) return;
   const last = Math.max(...times, timeline?.now ?? 0);
   const first = Math.max(last - HOUR_MS, Math.min(...times, last - 60000));
-  const gaps = timeline?.entries.filter((entry) => entry.leaderless ?? entry.kind === "outage") ?? []; // 5.7.0 lacks it
+  const gaps = timeline?.entries.filter((entry) => entry.leaderless) ?? [];
   const shaded = gaps.map(({ at, until }) => [Math.max(at, first), until ?? last]).filter(([from, to]) => from < to);
   const legend = series.map(({ name, samples }, index) => {
-    const isOld = samples.length && plots.some(([, , read]) => read(samples.at(-1)) === undefined);
-    const remark = isOld ? " (some plots require a newer ddb version)" : samples.length ? "" : " (no data)";
+    const remark = samples.length ? "" : " (no data)";
     return element("li", {}, swatch(index), element("span", {}, name + remark));
   });
   $("#legend").replaceChildren(...legend, element("li", {}, swatch(), "No leader"));

@@ -125,8 +125,8 @@ export async function* queues(search, start) {
 
 async function readQueue(queue) {
   const counts = await read({ op: "work_status", queue: queue.name }, JSON.parse);
-  // A node that has just started has no counts yet, and one of 5.3.0 never has any. Both can still list the items.
-  if (!counts.ok && !["overloaded", "bad_request"].includes(counts.error)) throw counts;
+  // A node that has just started has no counts yet, but can still list the items.
+  if (!counts.ok && counts.error !== "overloaded") throw counts;
   return { ...queue, counts, oldest: ageIn(counts, "oldest"), longest: ageIn(counts, "longest_running") };
 }
 

@@ -45,7 +45,7 @@ async function proceed(mine) {
     const request = { op: "scan", prefix: mine.prefixes[0], start: mine.start, limit: PAGE_KEYS };
     reply = await read({ ...request, keys_only: true, columns: true }, JSON.parse);
     if (search !== mine || !reply.ok) break;
-    for (const key of reply.keys ?? reply.items.map((item) => item.key)) { // a node before 5.7.0 has no `columns`
+    for (const key of reply.keys) {
       if (mine.seen === seenMax) return finish(mine, `It stopped after reading ${count(seenMax, "key")}.`);
       if (matches.children.length === matchesMax) return finish(mine, `It stops every ${MATCHES_MAX} matches.`);
       if (folded(key).includes(part) && !isListed(key)) matches.append(element("li", {}, link(key)));

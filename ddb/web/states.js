@@ -54,8 +54,6 @@ export class States {
 export function stateOf({ name, voter, answers, isolated = false, status, log }, at) {
   if (!answers || !status) return { name, voter, answers, isGone: false };
   const { role, term, leader, leader_age: age } = status;
-  const { last, persisted, commit, applied } = status.log;
-  log ??= { entries: [], last, persisted, commit, applied }; // version 5.0.0 does not report its entries
   const since = at - 1000 * age;
   return { name, voter, answers, isGone: false, isolated, role, term, leader: leader?.name ?? null, since, log };
 }

@@ -18,8 +18,7 @@ let timer = 0;
 let asked = 0;
 
 function sentence(reply) {
-  // A node of 5.3.0 does not have this operation.
-  if (!reply.ok) return reply.error === "bad_request" ? "" : "Queue and job status is currently unavailable.";
+  if (!reply.ok) return "Queue and job status is currently unavailable.";
   const found = Object.entries(TROUBLES).flatMap(([field, name]) => (reply[field] ? count(reply[field], name) : []));
   return found.length ? `${found.join(", ")}${reply.partial ? " (your permissions may hide others)" : ""}.` : "";
 }

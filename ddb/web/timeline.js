@@ -1,7 +1,7 @@
 // The recent events on the Health tab. The nodes merge and explain them (tracing/timeline.py).
 
 import { $, element, say } from "./page.js";
-import { clock, date, listed, moment } from "./words.js";
+import { clock, date, moment } from "./words.js";
 
 const SHOWN = 8; // older entries are folded away, except for outages
 let timeline;
@@ -18,12 +18,10 @@ export function showTimeline(members) {
   if (!timeline) return;
   const { entries, since, now } = timeline;
   const outages = entries.filter((entry) => entry.kind === "outage").length;
-  const older = members.filter((member) => member.ok && !member.timeline).map((member) => member.name);
   const sentences = [
     `This record goes back to ${moment(since, now)}${date(since) === date(now) ? " today" : ""}.`,
     outages > 0 && `It includes ${outages === 1 ? "one outage" : `${outages} outages`}.`,
     `Times are in ${zone(now)}.`,
-    older.length > 0 && `It may be incomplete until you upgrade ddb on ${listed(older)}.`,
   ];
   say($("#timeline > p"), sentences.filter(Boolean).join(" "));
   showEntries();

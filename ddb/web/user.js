@@ -18,7 +18,7 @@ export const canWrite = (prefix) => writable.some((one) => prefix.startsWith(one
 export async function readStatus() {
   const reply = await ask({ op: "status" }, true, JSON.parse);
   if (!reply.ok) return reply;
-  const { user, allow = { "": "rw" } } = reply; // a node before 5.9.0 doesn't name the user
+  const { user, allow = { "": "rw" } } = reply; // only a limited user has `allow`
   const having = (...rights) => Object.keys(allow).filter((prefix) => rights.includes(allow[prefix]));
   const [all, before] = [having("r", "rw").sort(byBytes), JSON.stringify(writable)];
   readable = all.filter((one) => !all.some((other) => other !== one && one.startsWith(other)));

@@ -4,7 +4,7 @@ const range = (e) => (e.first === e.last ? `${e.last}` : `${e.first}–${e.last}
 const revisions = (e) => `${e.first < e.last ? "revisions" : "revision"} ${range(e)}`;
 
 // The singular, the plural and a remark for each `kind` of log entry. An event has no `kind` if its entries are of
-// mixed kinds, or if it comes from version 5.0.0.
+// mixed kinds.
 const kinds = {
   write: ["write", "writes"],
   noop: ["no-op", "no-ops", " (a new leader's no-op)"],

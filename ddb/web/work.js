@@ -319,12 +319,10 @@ async function free({ name, item: { key, rev } }, line) {
   if (!listed.ok && listed.error !== "forbidden") throw listed;
   const { applied } = await write({ op: "delete", key, if: { rev } });
   if (!applied) return "The holder has changed or is already gone, so nothing was released.";
-  // Clients up to 5.2.0 notice only the end of their lease. A lease that has ended meanwhile gives `bad_request`.
+  // Revoking the lease deletes a semaphore's key with the limit. If that fails, the key expires with the lease.
   const lease = listed.leases?.[0]?.lease;
-  const reply = lease ? await ask({ op: "lease_revoke", lease }) : listed;
-  const freed = `Released ${keyText(name)}.`;
-  if (reply.ok || reply.error === "bad_request") return freed;
-  return `${freed} Its lease could not be revoked, so a holder running ddb 5.2.0 or older won't notice.`;
+  if (lease) await ask({ op: "lease_revoke", lease });
+  return `Released ${keyText(name)}.`;
 }
 
 $("#retry-all").addEventListener("click", ({ detail: clicks }) => {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -18,7 +18,6 @@ from ddb.client.aio import session_pool as aio_session_pool
 from ddb.client.generated import numbering, session_pool
 from ddb.client.generated.client import Client
 from ddb.security.credentials import Credentials, hash_token
-from tests.support import releases
 from tests.support.either_client import Program, client_of
 from tests.support.fake_server import failure
 from tests.support.harness import Cluster, wait
@@ -352,16 +351,3 @@ def test_it_works_over_a_unix_socket(do: Program, alone: Cluster, client: Client
     db = do.connect(alone.nodes[0].socket)
     rev = do(db.put(KEY, VALUE)).rev
     assert all(change.client for change in client.history(key=KEY, from_rev=rev))
-
-
-@pytest.mark.slow
-def test_exactly_once_works_with_a_version_5_0_0_node(cluster: Callable[..., Cluster]) -> None:
-    old = cluster(1, registry=False, start=False)
-    releases.install("5.0.0", *old.nodes)
-    with Relay(old.start().nodes[0]) as relay:
-        relay.answer = relay.losing_first_replies
-        with ddb.connect(relay.address, discover=False, timeout_s=HANG_S, exactly_once=True) as db:
-            assert db.incr(KEY).value == 1
-            db.lease_revoke(db.lease(600).id)
-            assert not db.leases()
-    assert sessions(old) == 0

@@ -149,7 +149,7 @@ def test_clients_stay_with_a_working_cluster_beside_a_copy_of_its_backup(do, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["wiped", "restored", "restored by 5.8.0", "restored and run by 5.8.0"])
+@pytest.mark.parametrize("how", ["wiped", "restored", "restored by the previous release"])
 def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
     with Cluster(tmp_path, 3) as cluster:
         n1 = cluster.nodes[0]
@@ -173,9 +173,7 @@ def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
             if how == "restored":
                 assert processes.run("ddb.tools.cli.main", *restore).returncode == 0
             else:
-                releases.ddb("5.8.0", *restore, cwd=tmp_path)
-            if "run" in how:
-                releases.install("5.8.0", n1)
+                releases.ddb(releases.PREVIOUS, *restore, cwd=tmp_path)
             cluster.registry.start()
             n1.start()
         for db in clients:

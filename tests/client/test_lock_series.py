@@ -16,7 +16,6 @@ from ddb.client import prefetched_leases
 from ddb.client.generated import leases, recipe
 from ddb.client.generated.client import Client
 from ddb.client.runtime import threads as runtime
-from tests.support import releases
 from tests.support.fake_server import FakeServer
 from tests.support.harness import Cluster, wait
 from tests.support.interrupts import interrupted_at
@@ -137,24 +136,6 @@ def test_a_release_does_not_retry_a_refused_lease_prefetch(server: FakeServer, r
             refusals.update(lease_grant=float("inf"), lease_revoke=refused_releases)
             before = len(server.ops)
         assert server.ops[before:] == ["lease_grant", "lease_revoke"] + ["lease_revoke"] * refused_releases
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("exactly_once", [False, True])
-def test_contended_locks_work_with_a_version_5_0_0_node(cluster: Callable[..., Cluster], exactly_once: bool) -> None:
-    def count(db: Client, lock: Any) -> None:
-        for _ in range(2 * prefetched_leases.SERIES_MIN):
-            with lock:
-                assert db.put("n", db.get("n", 0) + 1, if_=lock.guard)
-
-    old = cluster(1, registry=False, start=False)
-    releases.install("5.0.0", *old.nodes)
-    large = '"\\😀' * 10_000  # a session of 5.0.0 would refuse a reply with this
-    with ddb.connect(old.start().addresses, timeout_s=HANG_S, exactly_once=exactly_once) as db:
-        for lock in (db.lock("l", HOUR_S, value=large), db.semaphore("s", 1, HOUR_S, value=large)):
-            with ThreadPoolExecutor() as pool:
-                list(pool.map(count, [db] * 3, [lock] * 3))
-        assert db["n"] == 12 * prefetched_leases.SERIES_MIN
 
 
 def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client, client: Client) -> None:

@@ -146,7 +146,7 @@ def test_a_node_behind_a_load_balancer_does_not_speak_for_the_cluster(sim, monke
 
 
 def test_without_a_report_the_client_finds_out_by_itself(sim, monkeypatch):
-    monkeypatch.setattr(ReplicaState, "out_of_touch_s", lambda *_: 0)  # the client treats nodes of 5.8.0 like this
+    monkeypatch.setattr(ReplicaState, "out_of_touch_s", lambda *_: 0)
 
     async def main():
         lose(sim, 30)

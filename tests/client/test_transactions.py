@@ -16,13 +16,12 @@ import ddb.aio
 from ddb import errors
 from ddb.client.generated.client import Client
 from ddb.client.generated.transactions import Attempt
-from tests.support import releases
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
-from tests.support.harness import Cluster, wait
+from tests.support.harness import Cluster
 from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, each_request_takes
-from tests.support.upgrading import agreed, replace
+from tests.support.upgrading import agreed
 
 BIG = 'C:\\"🦉' * 5000
 
@@ -145,33 +144,6 @@ def test_a_large_cached_session_reply_survives_a_snapshot_and_a_cluster_restart(
     three.start_nodes()
     assert db.call(request)["results"] == first
     agreed(three)
-
-
-@pytest.mark.slow
-def test_a_version_5_0_0_cluster_keeps_its_old_limits_until_it_is_upgraded(
-    cluster: Callable[..., Cluster],
-) -> None:
-    one = cluster(1, start=False, registry=False)
-    (node,) = one.nodes
-    releases.install("5.0.0", node)
-    one.start()
-    db = one.client(timeout_s=HANG_S)
-    fill(db, 10_001)
-    db.put("big", BIG)
-
-    def refuses(*calls: Callable[[], object]) -> None:
-        for call in calls:
-            with pytest.raises(errors.TooLarge, match="`ddb upgrade`"):
-                call()
-
-    with db.session():
-        limited = (lambda: db.transact(items("r/")), lambda: db.setdefault("big", 1))
-        refuses(*limited, lambda: db.transact(items(*"abcdefghijk")))
-        replace(None, node)
-        wait(db.count, HANG_S, "the client has a new connection")
-        refuses(*limited)
-        db.call({"op": "upgrade"})
-        assert [call() for call in limited] == [10_001, BIG]
 
 
 # Revisions

@@ -28,7 +28,7 @@ from ddb.client.generated import view_follower
 from ddb.client.runtime import threads
 from ddb.client.values import to_wire
 from ddb.security.credentials import Credentials, hash_token
-from tests.support import processes, releases
+from tests.support import processes
 from tests.support.alone import node_alone
 from tests.support.either_client import Program
 from tests.support.forks import Child, in_child
@@ -348,26 +348,6 @@ def test_a_view_reloads_from_a_replacement_cluster_even_if_its_revision_is_highe
         while other.put(P + "new", 1, repeat=True).rev < view.rev + 3:
             pass
         assert asyncio.run(changed()) == {P + "new": 1}
-
-
-@pytest.mark.slow
-@pytest.mark.ci_cases(1)
-@pytest.mark.parametrize("release", releases.since("5.0.0"))
-def test_a_view_works_against_an_earlier_release(release: str, tmp_path: Path, monkeypatch: Any) -> None:
-    tune(monkeypatch, SCAN_LIMIT_MAX=2, CONFIRM_S=0.05)
-    with node_alone(tmp_path) as node:
-        node.wipe()
-        releases.install(release, node)
-        node.start()
-        with ddb.connect(node.address, timeout_s=HANG_S) as db:
-            wait(lambda: node.role() == "leader")
-            assert node.status()["version"] == release
-            db.update({f"{P}{n}": n for n in range(5)})
-            view = db.view(P)
-            assert view.wait(db.put(P + "0", VALUE).rev) and view.wait(db.put("other", 1).rev)
-            began_at = time.monotonic()
-            wait(lambda: view.age_s < time.monotonic() - began_at)
-            assert view == dict(db.items(P))
 
 
 # Freezes, forks and event loops

@@ -327,7 +327,7 @@ def hello(server: NodeServer, **changes: Any) -> dict[str, Any]:
     """The introduction of a stranger that knows the cluster."""
     status = server.status()
     stranger = {"id": "stranger", "name": "stranger", "address": "127.0.0.1:9", "cluster": status["cluster"]}
-    return {"op": "peer", "version": 1, "levels": LEVELS, "to": status["id"], **stranger, **changes}
+    return {"op": "peer", "version": 1, "levels": LEVELS, "log_end": [], "to": status["id"], **stranger, **changes}
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def hide_key(cluster, node):
         file.write(b"q")
 
 
-@pytest.mark.parametrize("others", [None, releases.since("5.5.0")[0]])
+@pytest.mark.parametrize("others", [None, releases.PREVIOUS])
 def test_doctor_reports_a_corrupt_member_which_then_recovers_from_the_leader(tmp_path, capsys, others):
     with Cluster(tmp_path, 3) as cluster:
         n1, *rest = cluster.nodes

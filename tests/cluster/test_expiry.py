@@ -1,16 +1,13 @@
 """Keys that expire, with real processes: every way to set and read the time, copies of the data, and older nodes."""
 
 import json
-import time
 import urllib.request
 
 import pytest
 
 import ddb as library
-from tests.support import releases
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb, run
-from tests.support.upgrading import agreed, replace
 
 KEY = 'a "\\🦉'
 HOUR = pytest.approx(3600, abs=120)
@@ -105,68 +102,3 @@ def test_a_key_restored_from_a_backup_keeps_its_remaining_ttl(cluster, tmp_path)
     node.start()
     with one.client(timeout_s=30) as db:
         wait(lambda: times(db) == {KEY: HOUR}, 30, "only the key with the long time is left")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["4.0.0", "5.0.0", "5.1.0"])
-def test_the_client_refuses_to_send_a_ttl_to_a_node_too_old_to_support_it(cluster, release):
-    one = cluster(1, start=False)
-    releases.install(release, *one.servers)
-    one.start()
-    put = {"op": "put", "key": "k", "value": 1, "ttl": 60}
-    with one.client(exactly_once=True) as db:
-        for write in (put, {**put, "op": "incr"}, {"op": "batch", "ops": [put]}, {"op": "txn", "else": [put]}):
-            with pytest.raises(library.BadRequest, match=r"too old .* run `ddb upgrade`") as raised:
-                db.call(write)
-            assert raised.value.definite
-        assert db.count() == 0 and db.put("k", 1)
-
-
-@pytest.mark.slow
-def test_ttls_are_refused_until_ddb_upgrade_so_rollback_remains_possible(cluster):
-    three = cluster(3, start=False)
-    releases.install("5.1.0", *three.nodes)
-    three.start()
-    put = {"op": "put", "key": KEY, "value": 1, "ttl": 3600}
-    follower = three.followers()[0]
-    replace(None, follower)
-    three.wait_ready()
-    assert follower.ask(**put)["error"] == "bad_request"
-
-    replace(None, *three.nodes)
-    three.wait_ready()
-    for node in three.nodes:
-        assert "requires running `ddb upgrade`" in node.ask(**put)["message"]
-        assert node.ask(op="put", key="plain", value=1)["ok"] and node.ask(op="snapshot")["ok"]
-    for release in ("5.1.0", None):
-        replace(release, follower)
-        three.wait_ready()
-        assert [item["key"] for item in follower.ask(op="scan")["items"]] == ["plain"]
-
-    assert ddb(three.addresses, "upgrade").returncode == 0
-    assert follower.ask(**put)["ok"] and follower.ask(op="get", key=KEY)["ttl"] == HOUR
-    agreed(three)
-
-
-@pytest.mark.slow
-def test_an_upgraded_leader_expires_keys_for_5_2_0_followers_and_can_be_rolled_back(cluster):
-    three = cluster(3, start=False)
-    releases.install("5.2.0", *three.nodes)
-    three.start()
-    new, old, _ = three.nodes
-    replace(None, new)
-    wait(lambda: ddb(new.address, "transfer", new.name).returncode == 0, 30, "the transfer")
-    for _ in range(10):
-        assert old.ask(30, op="incr", key=KEY, ttl=0.001)["value"] == 1
-        time.sleep(0.003)  # the window is over, but the leader looks for such keys only ten times a second
-    assert "\nddb_expiry_lag_seconds " in new.ask(30, op="metrics")["text"]
-    wait(lambda: old.ask(30, op="count")["count"] == 0, 30, "the last window has ended")
-    assert new.ask(30, op="put", key=KEY, value=1, ttl=3600)["ok"]
-    rev = new.ask(30, op="delete", key=KEY)["rev"]
-    assert new.ask(30, op="snapshot")["ok"]
-    agreed(three)
-
-    replace("5.2.0", new)
-    agreed(three)
-    (change,) = new.ask(30, op="history", previous=True, **{"from": rev})["changes"]
-    assert change["previous"]["ttl"] == HOUR and "leased" not in change["previous"]

@@ -1,15 +1,11 @@
-"""Replaced values and users in the history, with real nodes: secured, and together with those of an earlier release."""
+"""Replaced values and users in the history, with real, secured nodes."""
 
 import dataclasses
 import json
 
-import pytest
-
 import ddb as library
 from ddb.security.credentials import Credentials, hash_token
-from tests.support import releases
 from tests.support.processes import ddb
-from tests.support.upgrading import agreed, replace
 
 NAME = 'Ada "🦉"'
 
@@ -38,40 +34,3 @@ def test_history_and_watches_show_which_user_made_each_change(cluster, tmp_path)
         json.loads(ddb(*as_reader, "watch", "p/", "--from", str(first), "--limit", "1", "--json").stdout)["user"]
         == NAME
     )
-
-
-@pytest.mark.release
-def test_a_node_in_a_mixed_version_cluster_keeps_previous_values_and_can_be_rolled_back(cluster):
-    three = cluster(3, start=False, retain=8)
-    releases.install("5.1.0", *three.nodes)
-    three.start()
-    node = three.followers()[0]
-
-    def write(op, key, value=None):
-        return three.leader().ask(op=op, key=key, value=value)["rev"]
-
-    def restart_with(release):
-        agreed(three)
-        assert node.ask(op="snapshot")["ok"]
-        replace(release, node)
-        three.wait_ready()
-
-    def before(key, rev):
-        reply = node.ask(op="get", key=key, rev=rev - 1)
-        return reply.get("value", reply.get("error"))
-
-    for key in ("a", "b", "c", *["busy"] * 20):
-        write("put", key, NAME)
-    by_old = write("delete", "a")
-    restart_with(None)
-    by_new = write("delete", "b")
-    assert (before("a", by_old), before("b", by_new)) == ("compacted", NAME)
-
-    restart_with("5.1.0")
-    assert [change["key"] for change in node.ask(op="history")["changes"][-2:]] == ["a", "b"]
-    by_old_again = write("delete", "c")
-    restart_with(None)
-    assert (before("b", by_new), before("c", by_old_again)) == (NAME, "compacted")
-    changes = node.ask(op="history", previous=True)["changes"][-3:]
-    assert ["previous" in change for change in changes] == [False, True, False]
-    agreed(three)

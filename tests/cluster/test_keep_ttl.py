@@ -10,10 +10,8 @@ import pytest
 
 import ddb as library
 from ddb import aio
-from tests.support import releases
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb
-from tests.support.upgrading import agreed, replace
 
 KEY = 'a "\\🦉'
 HOUR = pytest.approx(3600, abs=120)
@@ -112,33 +110,3 @@ def test_two_writes_give_the_same_expiry_inside_and_outside_a_transaction(db):
 
     for case in itertools.product([True, False], firsts, [None, 10800], [False, True]):
         assert outcome(*case, in_transaction=True) == outcome(*case, in_transaction=False), case
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["5.2.0", pytest.param("5.0.0", marks=pytest.mark.slow)])
-def test_a_mixed_version_cluster_refuses_keep_ttl_until_ddb_upgrade(cluster, release):
-    three = cluster(3, start=False)
-    new, old, other = three.nodes
-    releases.install(release, *three.servers)
-    three.start()
-    replace(None, new)
-    agreed(three)
-    for leader in (old, new):
-        wait(lambda name=leader.name: ddb(new.address, "transfer", name).returncode == 0, 30, "the transfer")
-        for node in (old, new):
-            with library.connect(node.address, timeout_s=30) as db:
-                for write in IN_PYTHON.values():
-                    with pytest.raises(library.BadRequest, match="`ddb upgrade`"):
-                        write(db)
-                assert "`ddb upgrade`" in WAYS["command line"](db).stderr
-                assert db.get("k") is None
-        assert "`ddb upgrade`" in new.ask(30, **KEEP)["message"]
-    assert "can't be applied" not in old.log
-
-    replace(None, old, other)
-    agreed(three)
-    wait(lambda: new.ask(30, op="upgrade")["ok"], 30, "the upgrade")
-    for node, ttl in zip(three.nodes, (3600, 600, None), strict=True):
-        assert node.ask(30, **KEEP, ttl=ttl)["ok"]
-        assert node.ask(30, op="get", key="k")["ttl"] == HOUR
-    agreed(three)

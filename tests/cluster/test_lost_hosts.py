@@ -150,7 +150,7 @@ def test_members_go_back_to_the_original_registry_only_when_told_to(site, option
     for host, command in commands.items():
         site.start(host, command)
     site.expect_health()
-    old_client = f"PYTHONPATH={releases.checkout('5.5.0')} {site.ddb} get k1"
+    old_client = f"PYTHONPATH={releases.checkout(releases.PREVIOUS)} {site.ddb} get k1"
     assert site.laptop.run(old_client).strip() == VALUE
 
 

@@ -19,7 +19,6 @@ KNOWN = Knowledge(
 IN_PLACE = {"address": "old:1", "from": "old"}
 VOUCHED = {"vouched": True}
 RELEASED = {"released_by": ["a", "b"]}
-BEFORE_5_8 = {"released_by": ...}
 NEWER = {"log_end": [3, 1]}
 LISTED = {**NEWER, "listed_at": "new:1"}
 LED = {"has_leader_without": True}
@@ -78,9 +77,6 @@ CASES = {
     "a joining node meets a member": ({}, JOINING, Move.ADMIT),
     "... that has moved": ({"moved": True}, JOINING, Move.WAIT),
     "... and was admitted": ({"moved": True, **VOUCHED}, JOINING, Move.ADMIT),
-    "5.7.0 moves": (BEFORE_5_8, {}, Move.ADMIT),
-    "5.7.0 is copied": (BEFORE_5_8, ORIGINAL_CONNECTED, Move.COPY),
-    "5.7.0 restarts after a power failure": ({**BEFORE_5_8, **IN_PLACE}, ORIGINAL_CONNECTED, Move.ADMIT),
     "malformed releases": ({"released_by": "ab"}, LED, Move.RELEASE),
     "malformed positions": ({**RELEASED, "lacks": [2, "x"], "log_end": "x", "voters": [[]]}, LED, Move.ADMIT),
     "a malformed flag": ({"vouched": "no"}, {}, Move.WAIT),
@@ -90,5 +86,4 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_decide_move(case):
     said, known, move = CASES[case]
-    introduction = {name: value for name, value in (MOVED | said).items() if value is not ...}
-    assert decide_move(Claim.parse(introduction, said.get("from", "new")), KNOWN._replace(**known)) is move
+    assert decide_move(Claim.parse(MOVED | said, said.get("from", "new")), KNOWN._replace(**known)) is move

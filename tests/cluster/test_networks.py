@@ -200,31 +200,18 @@ def test_status_says_what_to_do_if_two_members_move_while_the_third_is_dead(host
 
 
 @pytest.mark.parametrize("old", [[0], [1, 2], [0, 1]], ids=["the one that stays", "the movers", "all but one mover"])
-def test_two_members_move_while_some_run_5_8(hosts, old):
+def test_two_members_move_while_some_run_the_previous_release(hosts, old):
     (_, *nodes), check = form(hosts)
     today = hosts[0].variables
     for number in old:
         expect_cluster(hosts[0], check, IPS)
-        hosts[number].variables = releases.environment("5.8.0", PATH=today["PATH"])
+        hosts[number].variables = releases.environment(releases.PREVIOUS, PATH=today["PATH"])
         [nodes[number]] = restart([nodes[number]], lambda: None)
     hosts[0].variables = today
     expect_cluster(hosts[0], check, IPS)
-    assert hosts[0].run(check).count(" 5.8.0 ") == len(old)
+    assert hosts[0].run(check).count(f" {releases.PREVIOUS} ") == len(old)
     renumber(hosts, nodes[1:])
     expect_cluster(hosts[0], check, ["10.0.0.1", "10.0.0.8", "10.0.0.9"])
-
-
-@OPEN_AND_SECURED
-def test_a_member_can_change_address_in_a_cluster_running_5_6(hosts, options):
-    for host in hosts[:2]:
-        host.variables = releases.environment("5.6.0", PATH=host.variables["PATH"])
-    (registry, *_, node), check = form(hosts, options)
-    expect_cluster(hosts[0], check, IPS)
-    [node] = restart([node], lambda: hosts[2].move_to("10.0.0.9"))
-    if not options:
-        node.says("the registry must be upgraded").stop()
-        hosts[2].start(registry.advice("To add another one"))
-    expect_cluster(hosts[0], check, MOVED)
 
 
 def test_a_join_code_certifies_an_address_that_the_registry_cannot_see(hosts):
@@ -234,15 +221,6 @@ def test_a_join_code_certifies_an_address_that_the_registry_cannot_see(hosts):
     hosts[0].start(f"{node.command.rpartition(' ')[0]} {code}")
     status = f"python3 -m ddb --credentials {hosts[0].home / ADMIN} status"
     wait(lambda: re.search(r"(leader|follower) +\d+ +10.0.0.1:8050", hosts[1].run(status, check=False)))
-
-
-def test_a_moved_member_advertises_its_hostname_if_a_5_6_registry_can_resolve_it(hosts):
-    for host in hosts[:2]:
-        host.variables = releases.environment("5.6.0", PATH=host.variables["PATH"])
-    (*_, node), check = form(hosts)
-    expect_cluster(hosts[0], check, IPS)
-    restart([node], lambda: [hosts[2].move_to("10.0.0.9"), name(hosts, "all names")])
-    expect_cluster(hosts[0], check, [*IPS[:2], "h3"])
 
 
 @OPEN_AND_SECURED

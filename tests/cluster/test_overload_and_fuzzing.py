@@ -604,6 +604,7 @@ def introduction(node: NodeServer) -> dict[str, Any]:
         "op": "peer",
         "version": 1,
         "levels": LEVELS,
+        "log_end": [],
         "to": status["id"],
         "cluster": status["cluster"],
         "id": "stranger",

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import ddb as package
-from tests.support import upgrading
+from tests.support import releases, upgrading
 from tests.support.changes import both, put
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb
@@ -82,7 +82,7 @@ def test_no_reply_file_or_backup_has_the_secret_and_all_else_stays(tmp_path, is_
         assert files_with_secret(tmp_path) == []
 
 
-def test_a_member_that_is_down_or_too_old_is_named_and_a_second_run_finishes(tmp_path):
+def test_a_member_that_is_down_is_named_and_a_second_run_finishes(tmp_path):
     with Cluster(tmp_path, 3) as cluster:
         leak(cluster.client(timeout_s=HANG_S))
         cluster.wait_equal()
@@ -92,17 +92,12 @@ def test_a_member_that_is_down_or_too_old_is_named_and_a_second_run_finishes(tmp
         assert failed.returncode == 1 and f"{absent.name} was not purged" in failed.stderr
         assert files_with_secret(absent.directory)
 
-        upgrading.replace("5.8.0", absent)
-        cluster.wait_ready()
-        failed = purge(cluster)
-        assert failed.returncode == 1 and f"{absent.name} was not purged: It runs an older version" in failed.stderr
-
         upgrading.replace(None, absent)
         cluster.wait_ready()
         assert purge(cluster).returncode == 0 and files_with_secret(tmp_path) == []
 
         for node in cluster.nodes:
-            upgrading.replace("5.8.0", node)
+            upgrading.replace(releases.PREVIOUS, node)
             cluster.wait_ready()
         upgrading.agreed(cluster)
         assert cluster.client(timeout_s=HANG_S).get(KEY).value == "current" and files_with_secret(tmp_path) == []

@@ -134,7 +134,7 @@ def test_unauthenticated_peers_and_impostors_are_refused_with_an_error_message(c
 
     def peer(id: str, to: NodeServer = leader) -> dict[str, Any]:
         said = {"op": "peer", "id": id, "name": "x", "address": other.address, "cluster": leader.status()["cluster"]}
-        return {**said, "to": ids[to], "version": 1, "levels": LEVELS}
+        return {**said, "to": ids[to], "version": 1, "levels": LEVELS, "log_end": []}
 
     stranger = Authority.new()
     key = Key.new()
@@ -244,7 +244,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     id, to = removed.status()["id"], leader.status()["id"]
     certificate = certificate_of(removed)
     said = {"op": "peer", "name": "x", "address": "127.0.0.1:1", "cluster": leader.status()["cluster"], "version": 1}
-    said["levels"] = LEVELS
+    said.update(levels=LEVELS, log_end=[])
 
     def connect(to: NodeServer = leader) -> ssl.SSLSocket:
         return certificate.wrap_socket(socket.create_connection(parse_address(to.address), timeout=30))

@@ -158,17 +158,9 @@ def test_an_older_cluster_restarts_with_the_same_commands_and_addresses(hosts, r
     ddb = f"python3 -m ddb --credentials {ADMIN}" if is_secured else f"python3 -m ddb --server {addresses[0]}:8050"
     expect_cluster(first, f"{ddb} status", addresses)
     first.run(f"{ddb} put city Tromsø")
-    for variables in (today, old):
+    for variables in (today, releases.environment(releases.PREVIOUS, PATH=today["PATH"])):
         install(variables)
         servers = restart(servers, lambda: None)
         expect_cluster(first, f"{ddb} status", addresses)
         assert first.run(f"{ddb} get city").strip() == "Tromsø"
-        assert not re.search(r"Issued a certificate|new certificate", servers[0].output)  # 5.5.0 logs the latter
-
-
-def test_new_nodes_work_with_a_registry_of_5_5(hosts):
-    old = releases.checkout("5.5.0")
-    hosts[0].start(f"PYTHONPATH={old} {REGISTRY} --insecure")
-    for host in hosts:
-        host.start("python3 -m ddb.node -ra 10.0.0.1:8080 --host 0.0.0.0 --insecure")
-    expect_cluster(hosts[0], "python3 -m ddb --server 10.0.0.1 status", IPS)
+        assert not re.search("Issued a certificate", servers[0].output)

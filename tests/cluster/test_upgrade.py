@@ -1,7 +1,7 @@
-"""Upgrades, with the real code of earlier releases: mixed clusters since 5.0.0, and all together from 4.0.0.
+"""Upgrades, with the real code of earlier releases: only the previous one shares a cluster with today's.
 
-test_upgrade_rolling.py upgrades a cluster node by node. The last test here gives today's code other feature
-levels, to try a version that has left the oldest one behind.
+test_upgrade_rolling.py upgrades a cluster node by node, and test_upgrade_stopped.py all at once. The last test here
+gives today's code other feature levels, to try a version that has left the oldest one behind.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from ddb import __version__
+from ddb import Client, Unreachable, __version__, connect
 from ddb.protocol.grammar import LEVELS
 from ddb.tools.verify.hostile_values import marked
 from tests.support import releases
@@ -21,25 +21,22 @@ from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.load import Load
 from tests.support.processes import ddb
 from tests.support.proving import few
+from tests.support.releases import PREVIOUS
 from tests.support.upgrading import agreed, replace
 
 LEVEL = LEVELS[-1]
 OLD, NEXT, LATER = (1, LEVEL), (1, LEVEL + 1), (LEVEL + 1, LEVEL + 1)
-ROLLING = releases.since("5.0.0")  # the releases whose nodes work with today's
 TEXT = 'C:\\temp\\new "\u0007🦉'
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(2)
-@pytest.mark.parametrize(("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))]))
+@pytest.mark.parametrize(("sender", "receiver"), [(PREVIOUS, None), (None, PREVIOUS)])
 def test_a_new_secured_node_receives_a_snapshot_from_a_leader_of_a_different_version(
     cluster: Callable[..., Cluster], sender: str | None, receiver: str | None
 ) -> None:
     one = cluster(1, start=False, secure=True, retain=0)
-    releases.install(sender or receiver, *one.servers)  # a cluster that today's version founds has today's level
+    releases.install(sender, *one.servers)
     one.start()
-    if sender is None:
-        replace(None, *one.nodes)
     leader = one.leader()
     for number in range(20):
         assert leader.ask(op="put", key=f"k{number}", value=marked("v", number))["ok"]
@@ -57,7 +54,7 @@ def test_a_new_cluster_has_the_newest_level(alone: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_after_ddb_upgrade_leases_keep_their_remaining_ttl_across_restarts_and_5_0_0_is_refused(
+def test_after_an_upgrade_leases_keep_their_remaining_ttl_across_restarts_and_5_0_0_is_refused(
     cluster: Callable[..., Cluster],
 ) -> None:
     one = cluster(1, start=False)
@@ -72,8 +69,7 @@ def test_after_ddb_upgrade_leases_keep_their_remaining_ttl_across_restarts_and_5
 
     replace(None, node)
     wait(lambda: remaining_s() < 3599, 30, "a second has passed")
-    assert node.status()["level"] == 1
-    rev = node.ask(op="upgrade")["rev"]
+    rev = node.ask(op="put", key="k", value=1)["rev"]
     wait(lambda: node.status()["log"]["applied"] > rev, 30, "the log has the lease's time")
     assert node.ask(op="snapshot")["ok"]
     node.kill()
@@ -88,62 +84,55 @@ def test_after_ddb_upgrade_leases_keep_their_remaining_ttl_across_restarts_and_5
     assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
 
 
-@pytest.mark.parametrize(
-    ("old", "level"), few([("5.1.0", 2), ("5.2.0", 3), ("5.3.0", 4), *((old, 5) for old in releases.since("5.4.0"))])
-)
-def test_ddb_upgrade_keeps_the_data_and_locks_out_only_releases_with_a_lower_feature_level(
-    cluster: Callable[..., Cluster], old: str, level: int
-) -> None:
-    one = cluster(1, start=False)
-    (node,) = one.nodes
-    releases.install(old, node)
+@pytest.mark.parametrize("release", few(["5.8.0", "5.1.0", "5.0.0", "4.0.0"]))
+def test_a_client_refuses_an_older_node_and_writes_nothing(cluster: Callable[..., Cluster], release: str) -> None:
+    one = cluster(1, start=False, registry=False)
+    releases.install(release, *one.nodes)
     one.start()
-    assert node.ask(op="put", key="text", value=TEXT)["ok"]
-    replace(None, node)
-    one.leader(30)
-    assert node.status()["level"] == level
-    assert ddb(node.address, "upgrade").stdout == "all features of this version are enabled\n"
-    assert node.status()["level"] == LEVEL
-    assert node.ask(op="get", key="text")["value"] == TEXT
-
-    assert node.term() == 0
-    releases.install(old, node)
-    if level == LEVEL:
-        node.start()
-    else:
-        node.spawn()
-        assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
-        replace(None, node)
-    one.leader(30)
-    assert node.ask(op="get", key="text")["value"] == TEXT
+    sentence = f"it runs a release before 5.9.0; stop the older nodes and restart them with ddb {__version__}"
+    with connect(one.addresses, timeout_s=3600) as db:  # it must not wait for that timeout
+        for call in (lambda: db.put("k", 1, ttl_s=60), lambda: db.get("k"), lambda: db.watch("k")):
+            with pytest.raises(Unreachable, match=sentence) as raised:
+                call()
+            assert raised.value.definite
+    for words in (["put", "k", "v"], ["status"]):
+        refused = ddb(one.addresses, *words)
+        assert refused.returncode == 5 and sentence in refused.stderr
+    assert one.leader().ask(op="count")["count"] == 0
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases(1)
-@pytest.mark.parametrize("release", ROLLING)
-def test_an_older_command_line_works_with_the_current_server(alone: Cluster, tmp_path: Path, release: str) -> None:
-    """tests/compatibility/ does the same with the Python clients."""
+def test_a_client_passes_over_an_older_node(cluster: Callable[..., Cluster], client: Client) -> None:
+    old = cluster(1, start=False, registry=False)
+    releases.install("5.8.0", *old.nodes)
+    with connect([old.start().addresses, *client.servers], timeout_s=30) as db:
+        db.put("k", TEXT)
+    assert client["k"] == TEXT
+
+
+@pytest.mark.slow
+def test_the_previous_command_line_works_with_the_current_server(alone: Cluster, tmp_path: Path) -> None:
+    """tests/compatibility/ does the same with the Python client."""
 
     def old(*arguments: str) -> str:
-        return releases.ddb(release, "--server", alone.addresses, *arguments, cwd=tmp_path)
+        return releases.ddb(PREVIOUS, "--server", alone.addresses, *arguments, cwd=tmp_path)
 
     old("put", "text", TEXT)
     assert old("get", "text") == TEXT + "\n"
     assert __version__ in old("status")
-    assert "1 key" in old("backup", "today.db")
+    assert " key" in old("backup", "today.db")
 
 
 @pytest.mark.slow
-def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callable[..., Cluster]) -> None:
+@pytest.mark.parametrize("release", ["5.8.0", "4.0.0"])
+def test_older_nodes_are_refused_until_they_are_upgraded_too(cluster: Callable[..., Cluster], release: str) -> None:
     three = cluster(3, start=False)
     n1, n2, n3 = three.nodes
-    releases.install("4.0.0", *three.servers)
+    releases.install(release, *three.servers)
     three.start()
 
     def refuses(new: NodeServer, old: NodeServer) -> None:
-        sentence = (
-            f"Node '{old.name}' at {old.address} runs ddb 4.0.0, which can't share a cluster with ddb {__version__}"
-        )
+        sentence = f"Node '{old.name}' at {old.address} runs a release before 5.9.0, which can't share a cluster with"
         wait(lambda: sentence in new.log and sentence in old.log, what=f"both log: {sentence}")
         wait(lambda: sentence in ddb(new.address, "status").stderr, what=f"status says: {sentence}")
 
@@ -156,7 +145,7 @@ def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callabl
         n1.kill()
         replace(None, n1)
         refuses(n1, n3)
-        assert "runs ddb 4.0.0" in ddb(n1.address, "doctor").stdout
+        assert "runs a release before 5.9.0" in ddb(n1.address, "doctor").stdout
         load.wait_for(5, time.monotonic(), 30)  # the old majority goes on
 
         n2.kill()

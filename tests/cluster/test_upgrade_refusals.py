@@ -42,8 +42,7 @@ def refused_writes(full_lease):
 @pytest.mark.slow
 def test_digests_agree_after_every_kind_of_refused_write(cluster):
     three = cluster(3, start=False, election_timeout=2)
-    *_, previous = releases.RELEASES
-    releases.install(previous, *three.nodes[1:])
+    releases.install(releases.PREVIOUS, *three.nodes[1:])
     three.start()
     nodes = itertools.cycle(three.nodes)
     messages = []

@@ -120,53 +120,29 @@ def test_a_lone_node_keeps_its_data_if_its_versions_are_destroyed(tmp_path):
         assert db.get("k").value == 1
         wait(lambda: "are damaged. Dropping them" in node.log)
         db.snapshot()
-        upgrading.replace("5.7.0", node)  # which would refuse a damaged file
+        node.restart()
         assert db.get("k").value == 1
 
 
-def test_an_upgrade_a_rollback_and_a_second_upgrade(tmp_path):
-    cluster = Cluster(tmp_path, 3, retain=0)
-    releases.install("5.7.0", *cluster.nodes)
+def test_a_value_from_a_release_without_versions_can_be_restored(tmp_path):
+    cluster = Cluster(tmp_path, 1, retain=0)
+    (node,) = cluster.nodes
+    releases.install("5.7.0", node)
     with cluster:
+        old = node.ask(op="put", key="k", value="before")["rev"]
+        assert node.ask(op="snapshot")["ok"]
+        upgrading.replace(None, node)
         db = cluster.client(timeout_s=HANG_S)
-
-        def edit(value):
-            rev = db.put("k", value).rev
-            upgrading.agreed(cluster)
-            for node in cluster.nodes:
-                db.snapshot(at=node.address)
-            return rev
-
-        def roll(release):
-            for node in cluster.nodes:
-                upgrading.replace(release, node)
-                cluster.wait_ready()
-
-        old = edit("before")
-        roll(None)
-        edit("upgraded")
-
-        mixed = cluster.new_node()
-        releases.install("5.7.0", mixed)
-        mixed.start()
-        upgrading.agreed(cluster)
-        assert "installed the snapshot" in mixed.log and stored(mixed) == 1
-        assert "no older versions" in ddb(mixed.address, "history", "k", "--no-discover").stderr
-
-        roll("5.7.0")
-        edit("missed")
-        edit("rolled back")
-        roll(None)
-        edit("upgraded again")
-        assert [versions(node, "k") for node in cluster.nodes] == [["upgraded", "upgraded again"]] * 4
+        db.put("k", "upgraded")
+        db.snapshot()
+        assert versions(node, "k") == ["upgraded"]
         listed = ddb(cluster.addresses, "history", "k")
-        assert listed.stdout.count("(not kept)") == 2 and "changes may be missing" in listed.stderr
+        assert listed.stdout.count("(not kept)") == 1 and "changes may be missing" in listed.stderr
         assert ddb(cluster.addresses, "revert", "k", "--to", str(old)).returncode == 0
         assert db.get("k").value == "before"
-        upgrading.agreed(cluster)
 
 
-def test_after_a_rollback_to_5_8_0_the_other_members_prove_what_one_cannot(tmp_path):
+def test_after_a_gap_in_its_versions_the_other_members_prove_what_one_cannot(tmp_path):
     with Cluster(tmp_path, 3, retain=0) as cluster:
         db = cluster.client(timeout_s=HANG_S)
         node = cluster.followers()[0]
@@ -177,7 +153,7 @@ def test_after_a_rollback_to_5_8_0_the_other_members_prove_what_one_cannot(tmp_p
         cluster.wait_equal()
         db.snapshot(at=node.address)
 
-        upgrading.replace("5.8.0", node)
+        upgrading.replace(releases.PREVIOUS, node)
         cluster.wait_ready()
         assert versions(node, "config/timed") == ["permanent"]
         assert ddb(node.address, "get", "config/gone", "--rev", str(good), "--no-discover").stdout == f"{EDITS[1]}\n"

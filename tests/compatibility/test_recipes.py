@@ -1,48 +1,35 @@
-"""Today's client and the real clients of earlier releases share locks, barriers, queues and counters."""
+"""Today's client and the real client of the previous release share locks, barriers, queues and counters."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from functools import cache
-from unittest import mock
 
 import pytest
 
 import ddb
-from ddb.client.client import Client
-from ddb.client.transport.connections import Link
-from tests.support import releases, upgrading
+from ddb import Client
+from tests.support import releases
 from tests.support.harness import Cluster, wait
 from tests.support.old_client import Old, old_client
-from tests.support.processes import ddb as run_ddb
-from tests.support.proving import few
 
 NAME = '"it\'s" C:\\temp\\new 100%/\U0001f600'
 HANG_S = 60
 
 
 @pytest.fixture(scope="module")
-def processes() -> Iterator[Callable[[str], Old]]:
-    """Gives the process of a release. It runs for all tests of this file."""
-    with ExitStack() as stack:
-
-        @cache
-        def of(release: str) -> Old:
-            return stack.enter_context(old_client(release, NAME=NAME))
-
-        yield of
+def process() -> Iterator[Old]:
+    with old_client(releases.PREVIOUS, NAME=NAME) as one:
+        assert one("ddb.__version__") == releases.PREVIOUS
+        yield one
 
 
-@pytest.fixture(params=releases.RELEASES)
-def old(request: pytest.FixtureRequest, processes: Callable[[str], Old], alone: Cluster) -> Iterator[Old]:
+@pytest.fixture
+def old(process: Old, alone: Cluster) -> Iterator[Old]:
     """That process, with a new client."""
-    one = processes(request.param)
-    assert one("ddb.__version__") == request.param
-    assert one(f"(db := ddb.connect({alone.addresses!r}, timeout_s=30)) is None") is False
-    yield one
-    one("db.close()")
+    assert process(f"(db := ddb.connect({alone.addresses!r}, timeout_s=30)) is None") is False
+    yield process
+    process("db.close()")
 
 
 @pytest.mark.slow
@@ -76,7 +63,6 @@ def test_each_holder_of_a_semaphore_counts_once_for_both_clients(client: Client,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old", releases.since("5.0.0"), indirect=True)
 def test_a_semaphore_limit_that_conflicts_with_an_old_client_is_refused(client: Client, old: Old) -> None:
     assert old("db.semaphore(NAME, 2, 60).acquire(0)") is True
     with pytest.raises(ddb.BadRequest, match="the limit 2, and not 3"):
@@ -84,7 +70,6 @@ def test_a_semaphore_limit_that_conflicts_with_an_old_client_is_refused(client: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old", few(releases.since("5.0.0")), indirect=True)
 def test_old_and_new_clients_share_read_locks_write_locks_and_parties(client: Client, old: Old) -> None:
     with client.write_lock(NAME):
         assert old("db.read_lock(NAME).acquire(0)") is False
@@ -138,7 +123,7 @@ def test_old_and_new_clients_can_interleave_queue_puts_and_takes(client: Client,
         if number % 4 == 3:
             old(f"db.queue(NAME).put({number})")
         else:
-            queue.put(number, priority=0 if old.release == "4.0.0" else 100)  # as the old client does
+            queue.put(number)
     for number in range(12):
         if number % 4 == 3:
             assert old("(task := db.queue(NAME).take(0, 60).__enter__()).value") == number
@@ -150,89 +135,7 @@ def test_old_and_new_clients_can_interleave_queue_puts_and_takes(client: Client,
     assert old("task.__exit__(None, None, None)") is None and queue.size() == 0
 
 
-def fail_next(queue: ddb.Queue) -> None:
-    with pytest.raises(ArithmeticError), queue.take(0, HANG_S):
-        raise ArithmeticError
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["5.2.0", "5.1.0"])
-def test_both_clients_share_a_queue_across_an_upgrade(tmp_path, processes: Callable[[str], Old], release: str) -> None:
-    cluster, old = Cluster(tmp_path, 1, registry=False), processes(release)
-    take, complete = "(task := queue.take(0, 600).__enter__()).value", "task.__exit__(None, None, None)"
-    releases.install(release, *cluster.nodes)
-    with cluster:
-        db = cluster.client(timeout_s=HANG_S)
-        queue = db.queue(NAME)
-        old(f"(queue := (db := ddb.connect({cluster.addresses!r}, timeout_s=30)).queue(NAME)) is None")
-        assert [old("queue.put(1)"), queue.put(2), old(take)] == [1, 2, 1]
-        with queue.take(0, 600) as task:
-            upgrading.replace(None, *cluster.nodes)
-            assert [old("queue.put(3)"), queue.put(4)] == [3, 4]
-            assert run_ddb(cluster.addresses, "upgrade").returncode == 0
-            assert [queue.put(5), old("queue.put(6)"), queue.put(7, delay_s=3600)] == [5, 6, 7]
-            fail_next(db.queue(NAME, attempts_max=1))
-            assert task.value == 2 and old(complete) is None
-        fail_next(db.queue(NAME, backoff_s=3600))
-        fail_next(queue)
-        assert [old(take), old(complete)] == [5, None]
-        fail_next(queue)
-        assert [old("queue.get(0)"), old("queue.get(0)"), old(take)] == [6, "NotInTime", "NotInTime"]
-        assert queue.retry(3) and old("queue.get(0)") == 3
-        assert queue.put(8, delay_s=0.2) == old(f"queue.get({HANG_S})") == 8
-        assert queue.drop(4) and queue.drop(7)
-        assert list(db.children(queue.prefix)) == ["tickets"]
-        db.delete_prefix(queue.prefix)
-        assert [old("queue.put(9)"), queue.put(10)] == [9, 10]
-        old("db.close()")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["5.2.0", "5.1.0", "5.0.0"])
-def test_an_old_node_supports_basic_queues_and_newer_features_require_an_upgrade(tmp_path, release) -> None:
-    cluster = Cluster(tmp_path, 1, registry=False)
-    releases.install(release, *cluster.nodes)
-    with cluster:
-        db = cluster.client(timeout_s=HANG_S)
-        queue = db.queue(NAME)
-        with mock.patch.object(Link, "__init__", autospec=True, side_effect=Link.__init__) as connect:
-            for number in range(10):
-                queue.put_all([number, b"\xff"])
-                with queue.take(0, 600) as task:
-                    assert (task.value, task.number, queue.get(0)) == (number, 2 * number + 1, b"\xff")
-        assert 0 < connect.call_count < 10
-        queue.put_all(["taken", "waiting"])
-        with queue.take(0, 600) as task:
-            for call in (
-                lambda: task.attempt,
-                lambda: task.enqueue(queue, 1),
-                lambda: queue.put(1, delay_s=1),
-                lambda: db.queue(NAME, attempts_max=2).take(0).__enter__(),
-                lambda: db.queue(NAME, backoff_s=1).take(0).__enter__(),
-                lambda: db.transact(lambda tx: (tx.put("k", 1), tx.enqueue(queue, 1))),
-                lambda: queue.retry(22),
-                lambda: queue.drop(22),
-                queue.clear,
-            ):
-                with pytest.raises(ddb.BadRequest, match="`ddb upgrade`"):
-                    call()
-        assert (queue.get(0), queue.size(), queue.failed(), db.get("k")) == ("waiting", 0, [], None)
-
-
 @pytest.mark.slow
 def test_both_clients_add_to_one_counter(client: Client, old: Old) -> None:
     counter = client.counter(NAME)
     assert [counter.incr(), old("db.counter(NAME).incr(10)"), counter.incr()] == [1, 11, 12]
-
-
-@pytest.mark.slow
-def test_a_large_put_all_works_on_5_0_0_whose_sessions_cache_only_short_replies(tmp_path) -> None:
-    cluster = Cluster(tmp_path, 1, registry=False)
-    releases.install("5.0.0", *cluster.nodes)
-    with cluster:
-        queue = cluster.client().queue(NAME)
-        assert queue.put_all([b"\xff"] * 2000) == 2000
-        file = str(tmp_path / "saved")
-        for words in (["export", file], ["del", "--all"], ["import", file]):
-            assert run_ddb(cluster.addresses, *words).returncode == 0
-        assert (queue.size(), queue.get()) == (2000, b"\xff")

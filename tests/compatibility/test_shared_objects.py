@@ -1,4 +1,4 @@
-"""A program of 5.1.0 and one of today share a replicated object."""
+"""The replicated objects of 5.1.0 keep their behaviour, and programs of the previous release share today's."""
 
 import subprocess
 import sys
@@ -45,12 +45,12 @@ Pool, Status = TODAY["Pool"], TODAY["Status"]
 
 @pytest.fixture
 def old(alone, client):
-    """Runs code in a program of 5.1.0, which has the object `pool`. Returns its output."""
+    """Runs code in a program of a release, which has the object `pool`. Returns its output."""
 
-    def run(code):
+    def run(code, release="5.1.0"):
         program = f"{CLASS}\npool = ddb.connect({alone.addresses!r}, timeout_s=60).replicated('pool', Pool)\n"
         command = [sys.executable, "-c", program + textwrap.dedent(code)]
-        done = subprocess.run(command, env=releases.environment("5.1.0"), capture_output=True, text=True, timeout=120)
+        done = subprocess.run(command, env=releases.environment(release), capture_output=True, text=True, timeout=120)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
@@ -82,20 +82,17 @@ def test_an_object_created_by_5_1_0_turns_tuples_into_lists_until_it_is_converte
 
 
 @pytest.mark.slow
-def test_old_and_new_clients_share_an_object_until_a_new_value_type_locks_out_5_1_0(client, old):
+def test_the_previous_release_shares_an_object_with_more_than_the_types_of_json(client, old):
     pool = client.replicated("pool", Pool)
-    for number in range(205):
-        pool.call(Pool.add, [number])
-    assert old("[pool.call(Pool.add, [-1 - n]) for n in range(205)], print(len(pool.read().free))") == "410"
-    assert len(pool.read().free) == 410
-
     pool.call(Pool.mark, Status.DONE, (1, 2))
-    refusal = old("""
-        try:
-            pool.call(Pool.add, [1000])
-        except ddb.WrongVersion as error:
-            print(error)
-    """)
-    assert "differs from version 1 of the object 'pool' in types that need ddb 5.2.0" in refusal
-    state = client.replicated("pool", Pool).read()
-    assert state.notes == [[True, (1, 2)]] and 1000 not in state.free
+    assert (
+        old("pool.call(Pool.mark, Status.DONE, (3, 4)), print(pool.read().notes[0])", releases.PREVIOUS)
+        == "[True, (1, 2)]"
+    )
+    assert "types that need ddb 5.2.0" in client["ddb/object/pool/info/head"]["attributes"], (
+        "its mark, which is ignored"
+    )
+    for number in range(205):  # enough for a snapshot
+        pool.call(Pool.add, [number])
+    assert pool.read().notes == [[True, (1, 2)], [True, (3, 4)]]
+    assert old("print(len(pool.read().free))", releases.PREVIOUS) == "205"

@@ -102,7 +102,7 @@ def test_a_peer_must_show_its_own_certificate_and_a_probe_never_becomes_a_peer(
             with mock.patch.object(ServedConnection, "machine", machine):
                 assert Talk(one, one.leader, "").ask(**introduction)["error"] == "unauthorized"
     if is_probe:
-        assert Talk(one, one.leader, "").ask(**introduction, levels=list(LEVELS))["ok"]
+        assert Talk(one, one.leader, "").ask(**introduction, levels=list(LEVELS), log_end=[])["ok"]
         assert ID not in node.cluster.peers.introduced()
 
 
@@ -122,7 +122,14 @@ def test_a_peer_is_admitted_only_if_its_machine_is_known_not_to_have_been_remove
         for down in [two.leader] + ["registry"] * (witness == "nobody"):
             two.cluster.kill(down, False, 1e9)
         two.run(5.0)
-    introduction = {"id": id, "name": "n9", "address": "n9:1", "to": two.node(name).identity.id, "levels": list(LEVELS)}
+    introduction = {
+        "id": id,
+        "name": "n9",
+        "address": "n9:1",
+        "to": two.node(name).identity.id,
+        "levels": list(LEVELS),
+        "log_end": [],
+    }
     with (
         mock.patch("ddb.cluster.admission.machine_of", machine_of),
         mock.patch.object(ServedConnection, "machine", machine_of(ID)),
@@ -136,7 +143,9 @@ def test_removing_a_machine_closes_its_open_peer_connection(secured_nodes: None,
     one = Simulated(1)
     one.settle()
     peer, to = Talk(one, one.leader, ""), one.node(one.leader).identity.id
-    assert peer.ask(op="peer", id=id, name="n9", address="n9:1", to=to, levels=list(LEVELS), welcome=True)["ok"]
+    assert peer.ask(op="peer", id=id, name="n9", address="n9:1", to=to, levels=list(LEVELS), log_end=[], welcome=True)[
+        "ok"
+    ]
     assert Talk(one, one.leader, None).ask(op="member_remove", name=ID)["ok"]
     one.wait(lambda: peer.is_over, within_s=1)
     assert peer.received[-1]["error"] == "forbidden"

@@ -28,7 +28,7 @@ class FakeServer:
 
     def __init__(self, answer: Answer | None = None, port: int = 0) -> None:
         self.answer = answer or (lambda request: {"ok": True})
-        self.pong: dict[str, Any] = {"ok": True, "node": "n1"}
+        self.pong: dict[str, Any] = {"ok": True, "node": "n1", "leaderless": 0}
         self.requests: list[dict[str, Any]] = []
         self.silent = False
         self._listener = socket.create_server(("127.0.0.1", port))

@@ -23,10 +23,9 @@ for line in sys.stdin:
 
 
 class Old:
-    """A process that evaluates Python expressions, in which `db` is a client from `release`."""
+    """A process that evaluates Python expressions, in which `db` is a client of another release."""
 
-    def __init__(self, release: str, process: subprocess.Popen[str]) -> None:
-        self.release = release
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
     def begin(self, expression: str) -> None:
@@ -49,6 +48,6 @@ def old_client(release: str, **names: Any) -> Iterator[Old]:
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, env=releases.environment(release), **pipes) as process:
         try:
-            yield Old(release, process)
+            yield Old(process)
         finally:
             process.kill()

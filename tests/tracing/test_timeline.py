@@ -7,7 +7,6 @@ import re
 
 import pytest
 
-from ddb.cluster.cluster import Cluster
 from ddb.node import Node
 from ddb.tracing import events, timeline
 from tests.support.simulated import CALM, Simulated
@@ -60,21 +59,16 @@ class Watched(Simulated):
 
 @pytest.fixture
 def watch(monkeypatch):
-    """Starts a cluster. The `old` nodes neither record nor share events, like those before 5.7.0."""
-    start, introduce = Node._start, Cluster.introduction
+    """Starts a cluster. The `forgetful` nodes record no events."""
+    start = Node._start
 
-    def new_cluster(nodes=3, old=(), **plan):
+    def new_cluster(nodes=3, forgetful=(), **plan):
         def start_recording(node, settings):
             start(node, settings)
-            if settings.name not in old:
+            if settings.name not in forgetful:
                 node.service.event_monitor.begin()
 
-        def introduction(cluster, to):
-            fields = introduce(cluster, to)
-            return fields | {"events": None} if fields["name"] in old else fields
-
         monkeypatch.setattr(Node, "_start", start_recording)
-        monkeypatch.setattr(Cluster, "introduction", introduction)
         return Watched(nodes, **plan)
 
     return new_cluster
@@ -149,9 +143,8 @@ def test_old_heartbeats_do_not_shorten_an_outage(watch):
     )
 
 
-@pytest.mark.parametrize("old", [(), ("n2", "n3")])
-def test_an_isolated_follower_is_not_reported_as_an_outage(watch, old):
-    sim = watch(old=old)
+def test_an_isolated_follower_is_not_reported_as_an_outage(watch):
+    sim = watch()
     links = sim.cut_off("n1")
     sim.run(12)
     sim.expect("absence: n1 has had no leader for 12 s.* Either the cluster is down, or n1 is cut off")
@@ -170,7 +163,7 @@ def test_an_isolated_leader_is_not_reported_as_an_outage(watch):
 
 
 def test_an_isolated_leader_is_not_reported_as_an_outage_even_if_no_peer_recorded_the_election(watch):
-    sim = watch(old=("n1", "n2"))
+    sim = watch(forgetful=("n1", "n2"))
     sim.partition(12, "n3")
     sim.expect(r"absence: n3 had no leader for 1\d s.* Either the cluster was down, or n3 was cut off", at="n3")
 
@@ -187,8 +180,8 @@ def test_writes_during_a_partition_rule_out_an_outage_even_if_the_majority_lost_
     sim.expect("election: .* No member remembers", r"absence: n1 was .* for 2\d s")
 
 
-def test_a_majority_confirms_an_outage_even_if_the_new_leader_is_too_old_to_record_events(watch):
-    sim = watch(old=("n3",))
+def test_a_majority_confirms_an_outage_even_if_the_new_leader_has_recorded_nothing(watch):
+    sim = watch(forgetful=("n3",))
     for name in ("n1", "n2"):
         sim.raft(name).may_campaign = False
     sim.partition(10, "n1", "n2")
@@ -196,13 +189,12 @@ def test_a_majority_confirms_an_outage_even_if_the_new_leader_is_too_old_to_reco
     sim.expect(r"outage: No leader for 1\d s")
 
 
-@pytest.mark.parametrize("old", [(), ("n3",)])
 @pytest.mark.parametrize(
     ("clean", "how"),
     [(True, "down for 1[01] s. It was shut down"), (False, "unreachable for 1[01] s. It stopped with no clean")],
 )
-def test_a_member_that_left_and_returned_is_one_entry(watch, old, clean, how):
-    sim = watch(old=old)
+def test_a_member_that_left_and_returned_is_one_entry(watch, clean, how):
+    sim = watch()
     sim.cluster.terminate("n2", 10) if clean else sim.cluster.kill("n2", False, 10)
     sim.run(6)
     sim.expect("absence: n2 (was shut down|stopped responding). It has not returned")

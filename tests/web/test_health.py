@@ -35,7 +35,7 @@ window.fetch = async (address, options) => {
   const entries = [
     entry(6, null, { kind: "absence", leaderless: true }),
     entry(20, null, { kind: "absence", leaderless: false }),
-    entry(30, now - 60000 * 15, { kind: "outage" }), // as 5.7.0 reports it
+    entry(30, now - 60000 * 15, { kind: "outage", leaderless: true }),
     entry(90, now - 60000 * 80, { kind: "outage", leaderless: true }),
   ];
   return Response.json({ ok: true, samples, timeline: { now, since: 0, has_leader: true, entries } });

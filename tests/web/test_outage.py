@@ -46,7 +46,7 @@ def shows_the_stale_key(page):
     assert "Restore" not in page.text("#past")
 
 
-@pytest.mark.parametrize("others", [None, "5.7.0"])
+@pytest.mark.parametrize("others", [None, releases.PREVIOUS])
 def test_every_tab_works_without_a_leader_and_recovers_by_itself(tmp_path, browser, others):
     cluster = Cluster(tmp_path, 3, secure=True)
     survivor, *dead = cluster.nodes
@@ -155,19 +155,3 @@ def test_a_token_that_cannot_be_checked_waits_for_a_leader(tmp_path, browser):
             right.wait_text("#doing", "Edit key", 30)
             right.wait_text("#list", "🦉", 30)
             assert right.run("editor.value.value") == VALUE
-
-
-def test_a_survivor_that_runs_5_7_still_serves_the_members_and_the_keys(tmp_path, browser):
-    cluster = Cluster(tmp_path, 3, secure=True)
-    *dead, survivor = cluster.nodes
-    releases.install("5.7.0", survivor)
-    with cluster:
-        filled(cluster)
-        with signed_in(browser, cluster, dead[0], "health") as page:
-            page.wait_text("#legend", "n3")
-            for node in dead:
-                node.kill()
-            page.wait_text("#outdated", "Events and plots could not be updated.", 30)
-            assert [row["Role"] == "unreachable" for row in members(page)] == [True, True, False]
-            page.run(f"location.hash = '{LINK}'")
-            shows_the_stale_key(page)

@@ -16,8 +16,7 @@ from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import Cluster, wait
 from tests.support.processes import REPOSITORY
 from tests.support.raw_connection import Talk
-from tests.support.releases import install
-from tests.web.picture import logs, sign_in
+from tests.web.picture import sign_in
 
 pytestmark = needs_chromium
 
@@ -224,25 +223,6 @@ def test_the_tour_can_be_stepped_through_without_fault_injection(cluster: Cluste
             page.click("#member [value=close]")
         page.click("#skip")
     assert page.run("document.querySelector('#tour').hidden")
-
-
-@pytest.mark.release
-def test_the_log_of_a_node_running_5_0_is_shown_with_unknown_terms(tmp_path: Path, browser: Browser) -> None:
-    cluster = Cluster(tmp_path, 3)
-    install("5.0.0", *cluster.servers)
-    with cluster:
-        new, old, _ = cluster.nodes
-        new.kill()
-        install(None, new)
-        cluster.start_nodes()
-        cluster.wait_ready()
-        page = browser.open(f"http://{new.address}/", prefers_reduced_motion="reduce")
-        page.wait_text("#headline", "can survive 1 more failure")
-        rev = write(page, HOSTILE, HOSTILE)
-        wait(lambda: logs(page)[new.name][rev].endswith(", a write, saved, applied"), 30)
-        wait(lambda: logs(page)[old.name][rev] == "unknown term, saved, applied", 30)
-        assert not page.complaints
-        page.close()
 
 
 @pytest.mark.slow

@@ -8,7 +8,6 @@ from contextlib import closing
 import pytest
 
 from ddb.security.credentials import hash_token
-from tests.support import releases
 from tests.support.browser import needs_chromium
 from tests.support.harness import Cluster
 from tests.web.picture import sign_in
@@ -160,14 +159,3 @@ def test_a_user_finds_only_the_keys_that_it_may_read_also_without_a_leader(tmp_p
             page.wait_text("#stale", "may lack changes", 30)
             assert found(page, "flags") == ["flags/banner", "flags/dark"]
             assert "other" not in page.text("#searched")
-
-
-def test_the_search_works_after_a_switch_to_a_node_without_columns(tmp_path, browser):
-    cluster = Cluster(tmp_path, 3)
-    releases.install("5.6.0", *cluster.nodes[1:])
-    with cluster, closing(browser.open(f"http://{cluster.nodes[0].address}/#keys")) as page:
-        put(cluster, KEYS)
-        page.wait_text("#headline", "can survive")
-        cluster.nodes[0].kill()
-        page.wait_text("#headline", "At risk", 30)
-        assert found(page, "dark") == ["flags/dark"]

@@ -1,4 +1,4 @@
-"""The Health tab and `ddb doctor` explain a real outage, also in a cluster that is partly on 5.6.0."""
+"""The Health tab and `ddb doctor` explain a real outage, also in a cluster that is being upgraded."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def texts(node):
     return " ".join(entry["text"] for entry in node.ask(op="health", timeline=True)["timeline"]["entries"])
 
 
-@pytest.mark.parametrize("release", [None, "5.6.0"])
+@pytest.mark.parametrize("release", [None, releases.PREVIOUS])
 def test_a_lost_majority_is_explained_afterwards(tmp_path, monkeypatch, release):
     cluster = Cluster(tmp_path)
     n1, n2, n3 = cluster.nodes
@@ -53,8 +53,6 @@ def test_a_lost_majority_is_explained_afterwards(tmp_path, monkeypatch, release)
         page = browser.open(f"http://{n2.address}/#health")
         page.wait_text("#timeline", "It includes one outage.", 60)
         assert re.search(r"No leader for \d+ s\s+The leader, n3, lost contact", page.text("#timeline .outage"))
-        if release:
-            page.wait_text("#timeline", "until you upgrade ddb on n1", 60)
         assert not page.complaints
 
         after = json.loads(processes.ddb(n1.address, "doctor", "--json").stdout)

@@ -8,7 +8,7 @@ Invariants:
 - `Compacted` is raised only if no node that answers still has the changes, and the silent nodes have had time to
   answer.
 - The watch leaves a node that is silent for `ClusterView.silence_s`, because it may be frozen or cut off from its
-  cluster. A node that sends no heartbeats (5.0.0), or is the only one, gets SILENCE_S.
+  cluster. A node that is the only one gets SILENCE_S.
 - When BUFFER_BYTES_MAX of changes wait for the program, the client stops reading until there is room (backpressure).
 - The program gets no change of a revision before all changes of that revision have arrived. So a watch never has to
   resume in the middle of a revision.
@@ -468,7 +468,7 @@ class Reader:
     def silence_s(self) -> float:
         """How many seconds the node may be silent before the watch drops the connection and looks for a node again."""
         cluster = self._feed.cluster
-        return cluster.silence_s if self.stream.handshake.has_heartbeats and cluster.has_choice else SILENCE_S
+        return cluster.silence_s if cluster.has_choice else SILENCE_S
 
     async def read(self, timeout_s: float) -> None:
         """Wait for the next messages. Raises Failed if no byte comes for `timeout_s`, or the error that the node sends.

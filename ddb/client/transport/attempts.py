@@ -13,14 +13,13 @@ The measured round trip is added to each of these limits. Otherwise a client far
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from ddb import wire
 from ddb.client.transport.call_state import ANSWER_S, CallState
 from ddb.client.transport.steps import (
     Exchange,
 )
-from ddb.protocol.grammar import COMMANDS, EXPIRY_LEVEL, KEEP_TTL_LEVEL, ON_QUEUES
 
 # The timeout of a pipeline's attempt grows by this much for each request after the first.
 PER_EXTRA_CALL_S: Final = 0.002
@@ -51,7 +50,7 @@ def next_attempt(address: str, calls: Sequence[CallState]) -> Exchange:
         silence_s = patience_s
     elif first.at is None and cluster.has_choice:
         silence_s = cluster.silence_s + round_trip_s
-    payloads = _encoded(calls, _server_timeout_s(attempt_s), left_s)
+    payloads = _encoded(calls, _server_timeout_s(attempt_s))
     size = sum(map(len, payloads))
     deadline_at = first.deadline_at
     if attempt_s < left_s:
@@ -67,41 +66,22 @@ def next_attempt(address: str, calls: Sequence[CallState]) -> Exchange:
     # Let a busy leader keep working beyond this attempt's timeout, or a slow disk would fail every attempt.
     # `timeout_max` is sent only together with a deadline, which keeps the write from being applied after the call has
     # ended.
-    if attempt_s < left_s and not first.may_linger:
+    if attempt_s < left_s:
         expiry.fields = b',"timeout_max":%r' % _server_timeout_s(left_s)
     for call in writes:
         call.expiry = expiry
-        expiry.level = max(expiry.level, _level_for(call.request))
     return Exchange(
         address, payloads, deadline_at, first.deadline_at, check_cluster, silence_s, patience_s, False, expiry
     )
 
 
-def _level_for(request: Any) -> int:
-    """The feature level that has the fields of `request` and of the operations in it. It need not be well formed."""
-    if not isinstance(request, dict):
-        return 1
-    if request.get("keep_ttl"):
-        return KEEP_TTL_LEVEL
-    if str(request.get("op")) in ON_QUEUES:
-        return COMMANDS[request["op"]].level
-    if request.get("op") in ("put", "incr"):
-        return 1 if request.get("ttl") is None else EXPIRY_LEVEL
-    parts = (request.get("ops"), request.get("then"), request.get("else"))
-    return max((_level_for(one) for part in parts if isinstance(part, list | tuple) for one in part), default=1)
-
-
-def _encoded(calls: Sequence[CallState], timeout_s: float, left_s: float) -> list[bytes]:
-    """Encode the requests of `calls`, and give the server `timeout_s` for each. A busy leader may extend that to
-    `left_s` for the calls that `may_linger`."""
+def _encoded(calls: Sequence[CallState], timeout_s: float) -> list[bytes]:
+    """Encode the requests of `calls`, and give the server `timeout_s` for each."""
     payloads = []
     before = None  # the previous write that has a sequence number
-    timeout_max_s = 0.0
     for call in calls:
         request = call.request
         request["timeout"] = timeout_s
-        if call.may_linger:
-            request["timeout_max"] = timeout_max_s = timeout_max_s or _server_timeout_s(left_s)
         if call.is_in_session:
             # The cluster applies this write only after the one that it names. Otherwise, if only the first write of a
             # pipeline had to be retried, the second would overtake it.

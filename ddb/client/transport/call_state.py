@@ -72,9 +72,6 @@ class CallState:
         self.is_repeatable_write = repeat or self.is_idempotent or self.is_in_session
         # True if the request may be sent again although an earlier attempt may have been applied.
         self.may_resend = self.is_harmless or self.is_repeatable_write
-        # True if a busy leader may keep the write beyond this attempt's timeout (`timeout_max`) even when the write has
-        # no deadline, as at a node of 5.1.0. That is safe only if applying the write late does no harm.
-        self.may_linger = self.is_in_session or (self.is_harmless and not self.is_query)
         self.is_node_local = operation.local or self.request.get("read") == "stale"  # True if it needs no leader
         # True if only a majority can serve the call, so that its outcome shows whether the cluster is available.
         self.needs_majority = (

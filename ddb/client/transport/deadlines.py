@@ -40,10 +40,9 @@ class Expiry:
     latest_at: float
     size: int  # of the attempt, in bytes
     sharing: int = 0  # the bytes of other large attempts that were under way when it began
-    fields: bytes = b""  # encoded fields that are added to each write, but only if the node supports deadlines
-    level: int = 1  # the feature level that the node must know, or it would ignore a field of these writes
+    fields: bytes = b""  # encoded fields that are added to each write along with its deadline
     sent_at: float = 0.0
-    at: float = -math.inf  # the deadline on the client's clock; it stays unset if the node does not support deadlines
+    at: float = -math.inf  # the deadline on the client's clock, once the writes are sent to a node
 
 
 class Pace:

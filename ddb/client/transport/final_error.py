@@ -8,7 +8,7 @@ client's other calls have seen there (availability.py). These keys in an error's
     silent    the request was sent, and no reply came
     late      the client's time for the attempt ran out
     resend    the server refused a write that arrived after its deadline
-    untrusted the server has a certificate that the client's credentials don't accept, or none
+    untrusted the server is too old, or lacks a certificate that the client's credentials accept
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def unreachable(address: str, failure: Failed) -> Unreachable:
 
 
 def trusts_nobody(call: CallState) -> bool:
-    """Whether all servers of this round and the registry are there, but none fits the client's credentials."""
+    """Whether all servers of this round and the registry are there, but the client refuses each of them."""
     failures: list[DdbError | None] = [call.failures[address] for address in call.tried]
     failures += map(call.registry_failures.get, call.cluster.registries)
     return all(error is not None and "untrusted" in error.fields for error in failures)

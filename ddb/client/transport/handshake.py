@@ -2,12 +2,12 @@
 
 - `auth` says who the client is, if it has a token.
 - `ping` asks for heartbeats, which tell a busy node from a silent one (docs/protocol.md, "Heartbeats"). Its reply shows
-  the node's clock, for the deadlines of writes (deadlines.py), its newest feature level, its cluster
-  (known_cluster.py), whether it has a leader, and how long a round trip takes.
+  the node's clock, for the deadlines of writes (deadlines.py), its cluster (known_cluster.py), whether it has a leader,
+  and how long a round trip takes. It also gives away a node that is too old, and might ignore a field such as `ttl`.
 - `status` shows which cluster the node belongs to. It is sent only if the user did not give the address (servers.py).
 
-Each connection has its own handshake, because one address may lead to several nodes. A node of 5.1.0 does not report
-its clock. A node of 5.0.0 also sends no heartbeats, so its silence does not show that it has failed.
+Each connection has its own handshake, because one address may lead to several nodes. A registry sends neither its clock
+nor heartbeats.
 
 Nothing here does I/O or reads a clock.
 """
@@ -22,23 +22,18 @@ from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.routing import failover_s
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
-from ddb.errors import BadRequest, NoLeader, Overloaded, Unauthorized
-from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL, QUEUE_REPAIR_LEVEL
+from ddb.errors import NoLeader, Overloaded, Unauthorized
 from ddb.protocol.phrases import REFUSED_BY_REGISTRY
+from ddb.util.version import OLDEST_PEER, __version__
 
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
-WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
+WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # every user may ask this
 UNKNOWN: Final = object()
 NOT_JOINED: Final = "it has not joined a cluster"
 UNRELATED: Final = "a node of a new cluster answers there; check its data directory"
 READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
-FEATURES: Final = {
-    EXPIRY_LEVEL: ("keys with a `ttl`", "5.2.0"),
-    KEEP_TTL_LEVEL: ("`keep_ttl` and newer queue features", "5.3.0"),
-    QUEUE_REPAIR_LEVEL: ("`promote` and other bulk queue operations", "5.4.0"),
-}
-"""For each feature level that a write may need: what an older node lacks, and the release that has it."""
+TOO_OLD: Final = f"it runs a release before {OLDEST_PEER}; stop the older nodes and restart them with ddb {__version__}"
 
 
 def _is_from_registry(reply: Any) -> bool:
@@ -57,7 +52,6 @@ class Handshake:
         self._address = address
         self._cluster_id: object = UNKNOWN
         self._pong: dict[str, Any] | None = None  # the reply to `ping`, if that names a cluster
-        self._newest_level = 1
         self._is_registry = False
         self._clock_ms: int | None = None
         self._read_at = 0.0  # when the node's time `_clock_ms` arrived, on the client's clock
@@ -117,20 +111,22 @@ class Handshake:
     def _read_pong(self, reply: dict[str, Any], now: float) -> None:
         if reply.get("error") in (Unauthorized.code, Overloaded.code):  # the server refuses the whole connection
             raise error_of(self._address, reply)
+        if reply.get("ok") is not True or self._is_registry:
+            return
+        if "leaderless" not in reply:  # the reply names no release, but those before OLDEST_PEER lack this field
+            raise unconnected(TOO_OLD, untrusted=True)
         if reply.get("heartbeats") is True:
             self.has_heartbeats = True
             self._pong = reply if "cluster" in reply else None
             self._cluster.introduce(self._address, reply)
-        if (availability := self._cluster.availability).needs_survey and not self._is_registry:
-            if reply.get("leaderless", 0) < failover_s(self._cluster):  # before 5.9.0, nodes don't report it
-                availability.needs_survey = False
-            else:
-                availability.note_failure(self._address, NoLeader(f"{self._address} has no leader."), now)
         if type(reply.get("clock")) is int:
             self._clock_ms = reply["clock"]
             self._read_at = now
-            level = reply.get("newest_level")
-            self._newest_level = level if type(level) is int else EXPIRY_LEVEL  # 5.2.0 shows only its clock
+        if (availability := self._cluster.availability).needs_survey:
+            if reply["leaderless"] < failover_s(self._cluster):
+                availability.needs_survey = False
+            else:
+                availability.note_failure(self._address, NoLeader(f"{self._address} has no leader."), now)
 
     def _read_status(self, reply: Any, is_ok: bool) -> object:
         """Check the reply to `status`. Returns the cluster's id, or the node's own id if it has not joined a cluster
@@ -151,16 +147,7 @@ class Handshake:
 
         The node read its clock some time before the reading arrived here. So the deadline passes at the node a little
         before `expiry.at`, and never after it. A client that waits until `expiry.at` is therefore safe.
-
-        Raises BadRequest if the node is too old for a write's `ttl` or `keep_ttl`. It would ignore that field, and
-        store the key for ever.
         """
-        if expiry is not None and expiry.level > self._newest_level:
-            feature, release = FEATURES[expiry.level]
-            raise BadRequest(
-                f"The node at {self._address} is too old to support {feature}, so the request was not sent. Update "
-                f"all nodes to ddb {release} or later, then run `ddb upgrade`."
-            )
         if expiry is None or self._clock_ms is None:
             return payloads
         expiry.sent_at = now

@@ -7,7 +7,7 @@ moves to another one only if:
 - that one was restored or recovered from the client's cluster, and the client's other servers have failed, or
 - it has taken over the addresses of most members, as a development cluster does when it is wiped.
 
-A node names its cluster in the handshake (handshake.py). Nodes before 5.8.0 don't, and are trusted as they are.
+A node names its cluster in the handshake (handshake.py).
 """
 
 from __future__ import annotations
@@ -31,9 +31,8 @@ class KnownCluster:
         self._ids.add(id)
 
     def is_continued_by(self, ancestors: Collection[object]) -> bool:
-        """Whether a restored cluster with these `ancestors` has the client's data. Releases before 5.9.0 record no
-        ancestors, so the client must assume that it has."""
-        return not ancestors or not self._ids.isdisjoint(ancestors)
+        """Whether a restored cluster with these `ancestors` has the client's data."""
+        return not self._ids.isdisjoint(ancestors)
 
     def is_replaced_by(self, id: object, members: Iterable[str], address: str, given: Collection[str]) -> bool:
         """Whether the unrelated cluster `id`, which answers at `address`, has taken over most members' addresses.

@@ -57,7 +57,8 @@ class Failed(Exception):
     """A request got no reply. `reason` says why in a few words, such as "connection refused".
 
     `sent` is False only if the server certainly did not receive the whole request. `connected` tells whether there was
-    a connection at all. `untrusted` means that a server is there, but does not fit the client's credentials.
+    a connection at all. `untrusted` means that a server is there, but is too old or doesn't fit the client's
+    credentials.
     """
 
     def __init__(self, reason: str, *, sent: bool, connected: bool = True, untrusted: bool = False) -> None:

@@ -90,7 +90,7 @@ def scrub(views: Sequence[View]) -> tuple[list[str], list[str]]:
             try:
                 return client.call({"op": "scrub"}, timeout_s=SCRUB_TIMEOUT_S)
             except DdbError:
-                return {}  # older nodes lack the operation, and other checks report a node that can't answer
+                return {}  # other checks report a node that can't answer
 
     asked = [view for view in views if "digest" in (view.status or {})]  # only administrators see the digest
     with ThreadPoolExecutor(cluster_status.ASKED_AT_ONCE_MAX, "scrub") as pool:
@@ -105,11 +105,10 @@ def recent_outages(views: Sequence[View]) -> list[dict[str, Any]]:
     asked = [view for view in views if "digest" in (view.status or {})]  # only administrators see the digest
     for view in sorted(asked, key=lambda view: (not view.leads, not (view.status or {}).get("leader"))):
         with connect(view.address, discover=False, unreachable_s=0) as client, suppress(DdbError):
-            reply = client.call({"op": "health", "timeline": True}, timeout_s=cluster_status.TIMEOUT_S)
-            if timeline := reply.get("timeline"):  # nodes before 5.7.0 have none
-                now_ms = timeline["now"]
-                outages = [entry for entry in timeline["entries"] if entry["kind"] == "outage"]
-                return [entry for entry in outages if now_ms - (entry["until"] or now_ms) < 1000 * RECENT_S]
+            timeline = client.call({"op": "health", "timeline": True}, timeout_s=cluster_status.TIMEOUT_S)["timeline"]
+            now_ms = timeline["now"]
+            outages = [entry for entry in timeline["entries"] if entry["kind"] == "outage"]
+            return [entry for entry in outages if now_ms - (entry["until"] or now_ms) < 1000 * RECENT_S]
     return []
 
 

@@ -83,7 +83,7 @@ def summaries(client: Client, queues: Mapping[str, str]) -> list[Summary]:
 
 
 def _counted(client: Client, queues: Mapping[str, str]) -> dict[str, Json]:
-    """The counts of `work_status` from a node up to 5.3.0, or from one that is still taking its census."""
+    """The counts of `work_status` for a node that is still taking its census."""
     folders = [prefix + folder for prefix in queues.values() for folder in STATES.values()]
     counted = ask(client, {folder: {"op": "count", "prefix": folder} for folder in folders})
     found = {}
@@ -179,8 +179,7 @@ def findings(client: Client, ddb: str = "ddb") -> list[tuple[str, str]]:
     for queue in listed:
         found += _troubles(client, queues[queue.name], queue, marks[queue.name]["items"], ddb)
     if any(queue.failing is None for queue in listed):
-        reason = "a node is older than 5.4.0 or is still counting queue items"
-        found.append(("work", f"Item ages and attempts were not checked because {reason}."))
+        found.append(("work", "Item ages and attempts were not checked because a node is still counting queue items."))
     return found
 
 

@@ -45,7 +45,7 @@ def prefixes(client: Client, kind: str) -> dict[str, str]:
 
 
 def briefly(client: Client, keys: Iterable[str]) -> dict[str, Json]:
-    """Get the age of each key, and the start of its value. A node up to 5.3.0 sends the whole value, and no age."""
+    """Get the age of each key, and the start of its value."""
     return ask(client, {key: {"op": "get", "key": key, "brief": True} for key in keys})
 
 

@@ -158,19 +158,14 @@ def _holds(client: Client, only: str | None) -> Iterator[Hold]:
 
 
 def _end(client: Client, key: str) -> bool:
-    """End the hold with `key`, and return whether it still existed. Clients up to 5.2.0 notice only the end of their
-    lease, which just its owner and administrators can revoke."""
-    leases = None
+    """End the hold with `key`, and return whether it still existed. If the user may, also revoke its lease, which
+    deletes a semaphore's key with the limit."""
+    leases = []
     with contextlib.suppress(Forbidden):
         leases = client.call({"op": "lease_list", "key": key})["leases"]
     if not client.call_once({"op": "delete", "key": key})["deleted"]:
         return False
-    for lease in leases or ():
+    for lease in leases:
         with contextlib.suppress(BadRequest):  # it has ended meanwhile
             client.lease_revoke(lease["lease"])
-    if leases is None:
-        complain(
-            "You don't have permission to revoke the holder's lease. "
-            "If the holder runs ddb 5.2.0 or older, it won't notice that it lost the lock."
-        )
     return True

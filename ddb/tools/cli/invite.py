@@ -57,10 +57,6 @@ def invite(_: None, args: argparse.Namespace) -> int:
             f"For the next ten minutes, the registry may switch to the cluster of {node} once the other cluster stops."
         )
         return show(args, reply, message)
-    if reply.get("uses", 1) != args.uses:
-        raise UsageError("The registry is too old to support --uses. Upgrade it first.")
     if not sys.stdout.isatty():
         return show(args, reply, join_command(reply["address"], reply["code"]))
-    # A registry before 5.7.0 sends no options.
-    options = reply.get("options") or ["-ra", reply["address"], "--host", "0.0.0.0", "--join", reply["code"]]
-    return show(args, reply, f"{command_of('node')} {shlex.join(options)}")
+    return show(args, reply, f"{command_of('node')} {shlex.join(reply['options'])}")

@@ -50,8 +50,7 @@ class Past:
         request = {"op": "history", **which, "from": rev, "previous": True, "versions": True, "gaps": True}
         for page in calls.pages(client.call, {**request, "limit": 1000 if key is None else 20}):
             self.floor = page["oldest"] - 1
-            everything = {"prefix": which.get("prefix", key), "to": self.floor}  # older nodes don't know their gaps
-            self.gaps.update(gap["prefix"] for gap in page.get("gaps", [everything]) if gap["to"] > rev)
+            self.gaps.update(gap["prefix"] for gap in page["gaps"] if gap["to"] > rev)
             for change in page["changes"]:
                 self._note(change)
             if key in self.next and (self._has_held(self._old(key)) or self._counts[key] >= VERSIONS_MAX):

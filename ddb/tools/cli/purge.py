@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from ddb.client.generated.client import Client, connect
 from ddb.errors import DdbError, Forbidden
-from ddb.protocol.phrases import NO_OPERATION, OP_MUST_BE
 from ddb.tools.admin.cluster_status import View, ask_all_of
 from ddb.tools.cli.arguments import TIMEOUT_S, Argument, command, utf8
 from ddb.tools.cli.confirmation import YES, confirm
@@ -103,5 +102,4 @@ def _purge_one(view: View, args: argparse.Namespace) -> dict[str, Any] | str:
     except Forbidden:
         raise
     except DdbError as error:
-        is_old = error.message.startswith((NO_OPERATION, OP_MUST_BE))
-        return "It runs an older version of ddb. Upgrade it." if is_old else error.message
+        return error.message

@@ -16,7 +16,6 @@ from ddb import errors
 from ddb.client.transport.servers import FIRST_CONTACT
 from ddb.client.transport.timeouts import READ_ATTEMPT_S
 from ddb.wire import parse_address
-from tests.support import releases
 from tests.support.either_client import Program
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, hold_port
@@ -46,11 +45,10 @@ def node_of(cluster: str, *members: FakeServer, leader: FakeServer | None = None
 # Another cluster
 
 
-@pytest.fixture(scope="module", params=[None, pytest.param("5.0.0", marks=pytest.mark.slow)])
-def far(request: pytest.FixtureRequest, alone: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+@pytest.fixture(scope="module")
+def far(alone: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster whose node calls itself by the address at which `alone` answers here."""
     cluster = Cluster(tmp_path_factory.mktemp("far"), 1, registry=False, advertise=alone.addresses)
-    releases.install(request.param, *cluster.servers)
     with cluster:
         yield cluster
 

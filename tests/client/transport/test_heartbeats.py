@@ -26,10 +26,10 @@ from ddb.util import real_time
 from tests.support.scripted_servers import GET, LOST, PUT, A, B, C, World, knowing, no, ok
 from tests.support.simulated_tests import play_alone
 
-PROMISE = wire.encode(ok(heartbeats=True, address=A, members=3))
+PROMISE = wire.encode(ok(heartbeats=True, address=A, members=3, leaderless=0))
 
 
-OLD_PONG = wire.encode(ok(node="n1"))
+OF_REGISTRY = wire.encode(ok(node="registry"))
 
 
 REPLY = wire.encode(ok(rev=7))
@@ -111,7 +111,7 @@ SCRIPTS: dict[str, tuple[Script, bytes | None, float]] = {
     "far away": ([(0.9, PROMISE), *beats(1.0, 2.5), (2.6, REPLY)], REPLY, 2.6),
     "its loop stalls": ([(0.1, PROMISE), (1.6, REPLY)], REPLY, 1.6),
     "paused with the client": ([(0.1, PROMISE), (0.2, 3.0), (3.4, HEARTBEAT), (3.9, REPLY)], REPLY, 3.9),
-    "busy, of 5.0.0": ([(0.1, OLD_PONG), (4.6, REPLY)], REPLY, 4.6),
+    "a busy registry": ([(0.1, OF_REGISTRY), (4.6, REPLY)], REPLY, 4.6),
     "a server that knows no ping": ([(0.1, wire.encode(no("bad_request"))), (3.0, REPLY)], REPLY, 3.0),
 }
 

@@ -223,7 +223,7 @@ class Operator:
 
     def renewal_failure(self, member):
         cluster = member.program.cluster
-        return cluster.renewal._failure if hasattr(cluster, "renewal") else ""  # not in 5.7.0
+        return cluster.renewal._failure
 
     # --- what may be excused
 
