@@ -21,6 +21,7 @@ is in `raft_losses.py`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from ddb.config import Bounds, Timing
@@ -72,7 +73,8 @@ class Raft(RaftState):
 
     `log` and `hard_state` were read from the member's disk. `applied` is the index of its snapshot, and `config` the
     configuration at that index. `now` is a monotonic clock in seconds. `first_pre_vote_id` should differ at each start,
-    so that a late answer to a pre-vote from before the restart is not counted for a new one.
+    so that a late answer to a pre-vote from before the restart is not counted for a new one. As the leader,
+    this member raises the cluster to the feature level `level_min`.
     """
 
     def __init__(
@@ -88,10 +90,12 @@ class Raft(RaftState):
         timing: Timing | None = None,
         bounds: Bounds | None = None,
         first_pre_vote_id: int = 0,
+        level_min: int = 1,
     ) -> None:
         super().__init__(id, log, hard_state, config, applied, timing or Timing(), bounds or Bounds())
         self.name = name
         self.election = election
+        self._level_min = level_min
         self.events = RaftEvents()
         self.vote = hard_state.vote  # votedFor in Figure 2 of the paper
         self._last_applied = self.commit  # lastApplied in Figure 2; an entry counts as soon as `ready` hands it out
@@ -480,7 +484,13 @@ class Raft(RaftState):
         self._leadership = Leadership(self, now)
         # A new leader appends a no-op (§8). It can commit the entries of earlier terms only together with one of its
         # own (§5.4.2). Without the no-op, those entries and all reads would have to wait for a client's next write.
-        self._append(codec.encode_batch(self.log.last_index + 1, self.term, 0, [b'["noop"]'], [NOOP]))
+        index = self.log.last_index + 1
+        first = codec.encode_batch(index, self.term, 0, [b'["noop"]'], [NOOP])
+        if self.config.level < self._level_min and self.id in self.config.voters:
+            # Beyond the paper: an upgrade replaces the no-op, so no client of this leader meets the old level
+            # (cluster/upgrades.py). The voters stay the same, so the rules in `change` don't apply.
+            first = codec.encode_config(index, self.term, 0, replace(self.config, level=self._level_min))
+        self._append(first)
 
     def _check_quorum(self, leadership: Leadership, now: float, since_tick_s: float) -> None:
         """Step down if no majority has answered within the election timeout (diss. §6.2).

@@ -17,7 +17,6 @@ from typing import Any, Final
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.servers import ClusterView
 from ddb.errors import BadRequest, DdbError, Forbidden, SessionExpired
-from ddb.protocol.phrases import UPGRADE
 
 _log = logging.getLogger("ddb.client")
 Request = Mapping[str, Any]
@@ -65,11 +64,7 @@ class Undo:
 
     def failed(self, error: DdbError) -> None:
         """Give up if `error` is permanent. After any other error the undo stays pending."""
-        if isinstance(error, BadRequest) and UPGRADE in error.message:
-            # Only a repetition of the failed call's own write can be too new for the cluster. So the original was
-            # refused too, and there is nothing to undo.
-            _undos.pop(self._key, None)
-        elif isinstance(error, SessionExpired | Forbidden | BadRequest):
+        if isinstance(error, SessionExpired | Forbidden | BadRequest):
             self.give_up(error.message)
 
     def give_up(self, reason: str) -> None:

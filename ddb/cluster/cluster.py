@@ -288,6 +288,8 @@ class Cluster:
         for member in config.members:
             self.peers.heard_of(Contact(member.id, member.name, member.address))
         self._application.configured(before, config)
+        if before is not None and before.members and before.level < config.level:
+            log.info("The cluster's feature level has risen from %d to %d.", before.level, config.level)
         for member in before.members if before else ():
             if config.member(member.id) is None and member.id not in config.removed:
                 # The member was dropped for its silence. If it was only paused, its connection is still open. Close it,

@@ -27,7 +27,6 @@ from ddb.engine.checkpoint_schedule import CheckpointSchedule, changed_bytes_max
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.protocol.codec import begins_cluster
-from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
 from ddb.protocol.messages import Batch
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica import Replica
@@ -204,10 +203,8 @@ class Checkpoints:
         self.is_replacement_waiting = False  # a replacement that still has to wait sets this again
         if self._begun is not None:
             self._write()
-        # Early checkpoints fill a disk sooner. Older members would go on writing, and use up this node's ballast.
-        if self._replica.machine.queues.level >= QUEUE_REPAIR_LEVEL:
-            with suppress(OSError):  # the directory may be gone, which missing_files.py deals with
-                self._changed_bytes_max = changed_bytes_max(self._store)
+        with suppress(OSError):  # the directory may be gone, which missing_files.py deals with
+            self._changed_bytes_max = changed_bytes_max(self._store)
         if self._state.read_only and (now >= self.retry_at or (self._is_urgent and not self._store.checkpointing)):
             self._free_space(now)
         elif self._is_urgent:

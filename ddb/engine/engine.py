@@ -26,6 +26,7 @@ from ddb.engine.scrub import Scrubber
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.grammar import LEVEL_MIN
 from ddb.protocol.messages import Batch, Configuration, Message
 from ddb.protocol.phrases import LOST, WIPED
 from ddb.protocol.waiter import Continuation
@@ -127,6 +128,7 @@ class Engine:
             settings.timing,
             settings.bounds,
             first_pre_vote_id=self._system.rng.getrandbits(48),
+            level_min=LEVEL_MIN,
         )
 
     def _start_replica(self, state: ReplicaState, data: DataDirectory, opened: ExitStack) -> None:

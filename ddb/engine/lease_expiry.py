@@ -40,7 +40,7 @@ from itertools import islice, takewhile
 from typing import Any, Final
 
 from ddb.errors import BadRequest, DdbError, Forbidden, NoLeader, Overloaded
-from ddb.protocol.grammar import LEASE_TIME_LEVEL, Command, timed
+from ddb.protocol.grammar import Command, timed
 from ddb.protocol.messages import FreeSpace
 from ddb.protocol.request_size import SMALL_ROWS
 from ddb.protocol.waiter import Waiter
@@ -236,7 +236,7 @@ class LeaseExpiry:
             return
         if now >= self._expiry_check_at:
             self._expire_leases(now)
-        if is_time_applied and self._replica.raft.config.level >= LEASE_TIME_LEVEL:
+        if is_time_applied:
             self._log_time(now, self._newly_overdue(now) if now >= self._overdue_check_at else {})
         if now >= self._session_check_at:
             self._session_check_at = now + min(SESSIONS_EVERY_S, self._session_unused_s / 10)

@@ -36,6 +36,7 @@ Prepared = tuple[bytes, Command]
 LEVELS: Final = (1, 5)
 """The lowest and the highest feature level that this version knows (cluster/upgrades.py). A new cluster begins with the
 highest. Level 2 came with 5.1.0, level 3 with 5.2.0, level 4 with 5.3.0, and level 5 with 5.4.0."""
+LEVEL_MIN: Final = 5  # a leader raises an older cluster to this level; old logs and 5.9.0's leaders may have lower ones
 LIMITS_LEVEL: Final = 2  # a session also stores long replies, and the conditions of an entry read each range only once
 LEASE_TIME_LEVEL: Final = 2  # the leader logs when overdue leases end
 ORDER_LEVEL: Final = 3  # a write in a session can name the write that must be applied before it

@@ -15,10 +15,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from ddb.protocol.grammar import KEY, OP, Command, removes, unwrapped
+from ddb.protocol.grammar import OP, Command, removes, unwrapped
 from ddb.protocol.messages import FreeSpace
 from ddb.replica.replica_state import DISK_REPORT_S
-from ddb.state.queue_keys import CLAIM, parse
 
 BEGIN_WORK: Final = frozenset({"session_open", "lease_grant", "queue_take"})
 # A running checkpoint takes space that it soon gives back. So writes wait for this long before a shortage fails them.
@@ -35,17 +34,9 @@ def space_needed(command: Command) -> FreeSpace:
         case [op, *_] if op in BEGIN_WORK:
             return FreeSpace.WORKERS
         case ["txn", _, then, otherwise] if all(map(removes, otherwise)):
-            # Clients up to 5.2.0, and all clients before `ddb upgrade`, put and delete their claims themselves.
-            if any(part[OP] == "queue_complete" or _is_on_claim(part, "delete") for part in then):
+            if any(part[OP] == "queue_complete" for part in then):
                 return FreeSpace.REMOVALS
-            if all(_is_on_claim(part, "put") for part in then):
-                return FreeSpace.WORKERS
     return FreeSpace.EVERYTHING
-
-
-def _is_on_claim(command: Command, op: str) -> bool:
-    item = parse(command[KEY]) if command[OP] == op else None
-    return item is not None and item.folder == CLAIM
 
 
 class WorkerBudget:

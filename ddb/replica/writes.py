@@ -33,7 +33,6 @@ from ddb import wire
 from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Timeout
 from ddb.protocol import codec
 from ddb.protocol.grammar import (
-    EXPIRY_LEVEL,
     LEVELS,
     PLAIN_PUT_LENGTH,
     PUT_VALUE,
@@ -580,11 +579,7 @@ def _refuse_too_new(writes: list[Write], level: int) -> list[Write]:
     """Fail those of `writes` that a member at the feature `level` could not apply. Returns the others."""
     others = []
     for write in writes:
-        if write.has_ttl and level < EXPIRY_LEVEL:
-            write.waiter.fail(
-                BadRequest(f"Setting a `ttl` on a key requires running {UPGRADE} first. The write was not applied.")
-            )
-        elif not write.is_sure_put and level < level_of(write.command):
+        if level < level_of(write.command):
             write.waiter.fail(BadRequest(NEEDS_UPGRADE))
         else:
             others.append(write)

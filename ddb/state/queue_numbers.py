@@ -35,7 +35,7 @@ class Numbers:
         self._before: dict[str, bytes | None] = {}  # the records as they were before the entry `_rev`
 
     def last(self, prefix: str) -> int:
-        """The highest number of a queue. If it has not changed since `ddb upgrade`, only its keys can tell."""
+        """The highest number of a queue. If it has not changed since QUEUE_LEVEL, only its keys can tell."""
         floor = int(self._records.by_name.get(_FLOOR, 0))
         if remembered := self._records.by_name.get(_KIND + prefix):
             return max(floor, int(remembered))
@@ -44,7 +44,7 @@ class Numbers:
 
     def jump(self, rev: int, level: int, begins_cluster: bool) -> dict[str, int]:
         """Apply the change of the configuration at `rev`. Numbers jump if it `begins_cluster`. Members below
-        QUEUE_REPAIR_LEVEL would not follow, so a cluster from older data makes up for that at `ddb upgrade`.
+        QUEUE_REPAIR_LEVEL would not follow, so a cluster from older data makes up for that at its upgrade.
 
         Returns the counters that a new cluster must set. A client of 5.2.0 that finds its own last number there would
         use the next one.

@@ -13,7 +13,6 @@ import { canWrite } from "./user.js";
 import { keyIn, keyText, plainText, shortened, typeOf } from "./values.js";
 import { dateAndTime, number, WHO_STOPS } from "./words.js";
 
-const KEEP_TTL_LEVEL = 4; // as in protocol/grammar.py
 const THEIRS_CHARACTERS = 20000;
 const INVALID = "This is not valid JSON, so nothing was saved.";
 const UP_TO_DATE = /^(Saved|No changes to save)\. ?/; // the next edit makes these messages wrong
@@ -178,8 +177,7 @@ export async function expiryOf(key) {
   const now = await ask({ op: "scan", start: key, end: `${key}\0`, keys_only: true }, true);
   if (!now.ok) return now;
   const fields = { lease: reply.leases[0]?.lease, ttl: now.items[0]?.ttl };
-  // That `ttl` is too long by the time the put arrives. But before `ddb upgrade`, the cluster has no better way.
-  if (fields.ttl && (await ask({ op: "status" }, true)).level >= KEEP_TTL_LEVEL) fields.keep_ttl = true;
+  if (fields.ttl) fields.keep_ttl = true; // `ttl` then applies only if the key has just expired
   return { ok: true, fields };
 }
 

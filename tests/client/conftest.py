@@ -13,7 +13,6 @@ from ddb import aio
 from ddb.client.aio import watch as aio_watch
 from ddb.client.generated import watch
 from ddb.client.transport import timeouts
-from ddb.protocol.grammar import QUEUE_LEVEL
 from tests.support.either_client import Program
 from tests.support.fake_server import FakeServer
 from tests.support.harness import Cluster
@@ -50,19 +49,6 @@ def client(client: ddb.Client, patient: None) -> ddb.Client:
 
 
 @pytest.fixture
-def not_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A simulated cluster begins at a feature level that lacks the operations of queues."""
-    monkeypatch.setattr("ddb.cluster.founding.LEVELS", (1, QUEUE_LEVEL - 1))
-
-
-@pytest.fixture(params=["upgraded", "not_upgraded"])
-def either_level(request: pytest.FixtureRequest) -> None:
-    """Run a simulated test with the operations of queues, and without them."""
-    if request.param == "not_upgraded":
-        request.getfixturevalue("not_upgraded")
-
-
-@pytest.fixture
 def server(patient: None) -> Iterator[FakeServer]:
     with FakeServer() as one:
         yield one
@@ -80,13 +66,6 @@ def relay(alone: Cluster, client: ddb.Client) -> Iterator[Relay]:
     """It stands before the node of `alone`, which has no key."""
     with Relay(alone.nodes[0]) as one:
         yield one
-
-
-@pytest.fixture(params=["queue_get", "txn"])
-def removal(request: pytest.FixtureRequest, relay: Relay) -> str:
-    """The operation with which a queue's `get` removes an item, because the `relay` seems to be new or old."""
-    relay.pong.update(clock=0, newest_level=QUEUE_LEVEL - (request.param == "txn"))
-    return request.param
 
 
 @pytest.fixture(params=[ddb, aio], ids=["blocking", "asyncio"])

@@ -14,8 +14,6 @@ import pytest
 import ddb
 from ddb import aio, errors
 from ddb.client.generated.client import Client
-from ddb.protocol.grammar import QUEUE_LEVEL
-from ddb.replica.writes import NEEDS_UPGRADE
 from tests.support.alone import proc
 from tests.support.either_client import Program, aio_of, client_of
 from tests.support.fake_server import WATCH_HEAD, FakeLeases, FakeServer, failure, frames, watch_stream
@@ -38,16 +36,16 @@ def threads() -> set[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["close", "go on"])
 def test_an_item_is_put_back_once_after_a_get_that_failed(
-    do: Program, relay: Relay, removal: str, client: Client, ending: str
+    do: Program, relay: Relay, client: Client, ending: str
 ) -> None:
     client.queue("q").put(VALUE)
     db = do.connect(relay.address, discover=False)
     healed = threading.Event()
-    refuse_after(removal, relay, healed.is_set)
-    lose_reply(db, removal)
+    refuse_after("queue_get", relay, healed.is_set)
+    lose_reply(db, "queue_get")
     with pytest.raises(errors.Timeout):
         do(db.queue("q").get(wait_s=0))
-    wait(lambda: relay.ops.count(removal) > 1, HANG_S)
+    wait(lambda: relay.ops.count("queue_get") > 1, HANG_S)
     healed.set()
     if ending == "close":
         do(db.close())
@@ -59,7 +57,7 @@ def test_an_item_is_put_back_once_after_a_get_that_failed(
 
 
 def test_a_thread_tries_again_and_again_to_put_an_item_back(
-    relay: Relay, removal: str, client: Client, monkeypatch: pytest.MonkeyPatch
+    relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.generated.cleanup.UNDO_MIN_S", 0.02)
     monkeypatch.setattr("ddb.client.generated.core.UNDO_PAUSE_S", 0.01)
@@ -74,8 +72,8 @@ def test_a_thread_tries_again_and_again_to_put_an_item_back(
         monkeypatch.setattr(db, "_undo", hasty_undo)
         states: list[str] = []
         db.on_state(states.append)
-        refuse_after(removal, relay, lambda: states.count("lost") > 1)
-        lose_reply(db, removal)
+        refuse_after("queue_get", relay, lambda: states.count("lost") > 1)
+        lose_reply(db, "queue_get")
         with pytest.raises(errors.Timeout):
             db.queue("q").get(wait_s=0)
         wait(client.queue("q").size, HANG_S)
@@ -83,61 +81,35 @@ def test_a_thread_tries_again_and_again_to_put_an_item_back(
     assert client.queue("q").get(wait_s=0) == VALUE and not client.queue("q").size()
 
 
-def test_a_get_that_is_under_way_at_close_loses_no_item(
-    do: Program, relay: Relay, removal: str, client: Client
-) -> None:
+def test_a_get_that_is_under_way_at_close_loses_no_item(do: Program, relay: Relay, client: Client) -> None:
     def answer(request: Message) -> Message:
         reply = relay.passed_on(request)
-        if request["op"] == removal:
+        if request["op"] == "queue_get":
             wait(lambda: db._closing, HANG_S)
-            return failure("timeout") if relay.ops.count(removal) < 3 else reply
+            return failure("timeout") if relay.ops.count("queue_get") < 3 else reply
         return reply
 
     client.queue("q").put(VALUE)
     relay.answer = answer
     db = do.connect(relay.address, discover=False, exactly_once=True)
     getting = do.start(db.queue("q").get)
-    wait(lambda: removal in relay.ops, HANG_S)
+    wait(lambda: "queue_get" in relay.ops, HANG_S)
     do(db.close())
     assert getting.result() == VALUE
 
 
-def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
-    do: Program, relay: Relay, removal: str, client: Client, caplog: pytest.LogCaptureFixture
+def test_an_item_that_can_not_be_put_back_causes_a_warning(
+    do: Program, relay: Relay, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     client.queue("q").put(VALUE)
-    (key,) = client.keys("ddb/queue/q/item/")
     db = do.connect(relay.address, discover=False, unreachable_s=0, exactly_once=True)
-    refuse_after(removal, relay, lambda: False)
-    lose_reply(db, removal)
+    refuse_after("queue_get", relay, lambda: False)
+    lose_reply(db, "queue_get")
     with pytest.raises(errors.Timeout):
         do(db.queue("q").get(wait_s=0))
     relay.close()
     do(db.close())
-    item = key if removal == "txn" else "an item"  # only the lost reply says which one the cluster has chosen
-    assert caplog.text.count(f"{item} of the queue 'q' may be lost") == 1
-
-
-@pytest.mark.parametrize(("refusal", "warnings"), [(NEEDS_UPGRADE, 0), ("Invalid.", 1)], ids=["too new", "other"])
-def test_a_get_that_is_too_new_for_the_cluster_can_not_have_lost_an_item(
-    do: Program, relay: Relay, client: Client, caplog: pytest.LogCaptureFixture, refusal: str, warnings: int
-) -> None:
-    def answer(request: Message) -> Message:
-        if request["op"] != "queue_get":
-            return relay.passed_on(request)
-        is_first = relay.ops.count("queue_get") == 1  # `lose_reply` discards that reply
-        return {"ok": True} if is_first else failure("bad_request", message=refusal)
-
-    client.queue("q").put(VALUE)
-    relay.pong.update(clock=0, newest_level=QUEUE_LEVEL)
-    relay.answer = answer
-    db = do.connect(relay.address, discover=False, exactly_once=True)
-    lose_reply(db, "queue_get")
-    with pytest.raises(errors.Timeout):
-        do(db.queue("q").get(wait_s=0))
-    do(db.close())
-    assert caplog.text.count("may be lost") == warnings
-    assert client.queue("q").get(wait_s=0) == VALUE
+    assert caplog.text.count("an item of the queue 'q' may be lost") == 1
 
 
 def test_close_removes_a_persistent_barrier_left_by_a_failed_hold(

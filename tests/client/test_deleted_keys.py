@@ -23,7 +23,6 @@ async def drained(queue):
 @pytest.mark.slow
 @pytest.mark.parametrize("counter", [None, -7, 0, 2, 3])
 @pytest.mark.parametrize("is_same_producer", [True, False])
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_resetting_a_queues_counter_neither_loses_nor_reorders_items(sim, counter, is_same_producer):
     db = sim.connect()
@@ -38,30 +37,13 @@ async def test_resetting_a_queues_counter_neither_loses_nor_reorders_items(sim, 
     assert await drained(queue) == ["a", "b", "c", "d", b"e", 10**30]
 
 
-@pytest.mark.usefixtures("not_upgraded")
-@simulated()
-async def test_two_producers_that_got_the_same_number_both_keep_their_items(sim):
-    db = sim.connect()
-    queue = db.queue(NAME)
-    sim.on_request = lambda request: request.get("if") and sim.delays_s.update(txn=0.5)
-    slow = asyncio.create_task(sim.connect().queue(NAME).put("slow"))
-    await sim.until(lambda: sim.delays_s)
-    sim.on_request = lambda request: sim.delays_s.clear()
-    await db.delete_prefix(queue.prefix)
-    await queue.put("quick")
-    await slow
-    assert await drained(queue) == ["quick", "slow"]
-
-
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_requeuing_after_a_failed_get_does_not_overwrite_a_newer_item(sim, caplog):
     db = sim.connect()
     queue = db.queue(NAME)
     await queue.put("old")
     (item,) = await db.scan(f"{queue.prefix}item/")
-    removal = "txn" if "txn" in sim.ops else "queue_get"
-    sim.on_request = lambda request: request["op"] == removal and request.lose_reply()
+    sim.on_request = lambda request: request["op"] == "queue_get" and request.lose_reply()
     with pytest.raises(errors.OutcomeUnknown):
         await queue.get()
     await db.put(item.key, "new")
@@ -127,7 +109,6 @@ def test_the_blocking_client_detects_a_deleted_lock_key(client):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("deleted", ["", "claim/", "item/"])
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_worker_detects_its_deleted_claim_or_item_even_if_another_worker_reuses_the_key(sim, deleted):
     db = sim.connect()

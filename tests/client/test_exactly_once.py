@@ -80,7 +80,6 @@ def test_each_kind_of_write_is_applied_once_if_its_reply_is_lost(do: Program, db
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("removal")
 def test_dictionaries_transactions_and_recipes_survive_lost_replies(relay: Relay) -> None:
     relay.answer = relay.losing_first_replies
     with ddb.connect(relay.address, discover=False, timeout_s=HANG_S, exactly_once=True) as db:

@@ -157,7 +157,7 @@ def test_the_client_needs_no_import_while_the_interpreter_shuts_down(
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["ddb.aio", "ddb"])
 def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
-    relay: Relay, removal: str, client: Client, tmp_path: Path, module: str
+    relay: Relay, client: Client, tmp_path: Path, module: str
 ) -> None:
     program = f"""
         import asyncio, inspect, sys, {module}
@@ -165,7 +165,7 @@ def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
 
         async def main():
             db = {module}.connect(sys.argv[1], discover=False, timeout_s=60)
-            lose_reply(db, {removal!r})
+            lose_reply(db, "queue_get")
             try:
                 if inspect.isawaitable(item := db.queue("q").get(wait_s=0)):
                     await item
@@ -176,7 +176,7 @@ def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
         asyncio.run(main())
     """
     client.queue("q").put(VALUE)
-    refuse_after(removal, relay, lambda: "status" in relay.ops)  # only the end of the program asks for that
+    refuse_after("queue_get", relay, lambda: "status" in relay.ops)  # only the end of the program asks for that
     run_program(program, tmp_path, relay.address)
     assert client.queue("q").size() == 1 and client.queue("q").get(wait_s=0) == VALUE
 

@@ -59,7 +59,6 @@ async def hanging(sim, script, **options):
         ("hangs fails hangs succeeds", 3, None),
     ],
 )
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_an_item_is_retried_after_its_first_hang_but_not_during_a_second(sim, script, attempts, result):
     async with hanging(sim, script) as tasks:

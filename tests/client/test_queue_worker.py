@@ -40,7 +40,6 @@ async def errors_of(queue):
 
 
 @pytest.mark.parametrize("loss", [0, 0.3])
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_each_item_is_done_once_in_order_with_its_result(sim, loss):
     db, seen = sim.connect(), []
@@ -142,7 +141,6 @@ async def test_a_deleted_claim_or_an_overwritten_item_costs_exactly_one_attempt(
     assert attempts == [1, 2]
 
 
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_an_idle_worker_is_quiet_and_stops_at_once(sim):
     with sim.takes(11, 11.3):
@@ -213,7 +211,6 @@ async def test_a_long_outage_during_any_request_neither_repeats_nor_fails_an_ite
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [False, True])
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_completing_an_item_is_retried_for_as_long_as_the_claim_may_be_valid(sim, is_applied):
     db = sim.connect()

@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb import aio, errors
-from ddb.client.aio.plain_queue import PlainQueue
 from ddb.client.generated.client import Client
 from ddb.state import queries
 from ddb.tools.verify.hostile_values import STRINGS
@@ -30,34 +29,27 @@ def test_a_queue_returns_items_in_priority_order(client: Client) -> None:
             queue.put("x", priority=256)
 
 
-@pytest.mark.usefixtures("not_upgraded")
-@simulated()
-async def test_a_non_blocking_get_finds_an_item_even_if_other_consumers_take_the_first_ones(sim: Observed) -> None:
-    class Slow(PlainQueue):
-        async def _unclaimed(self) -> Any:
-            found = await super()._unclaimed()
-            while await other.size() > left:
-                await other.get(wait_s=0)
-            return found
-
-    db = sim.connect()
-    other, slow = db.queue("q"), db.queue("q")
-    slow._inner.plain = Slow(db, "q")
-    await other.put_all(range(40))
-    left = 20
-    assert await slow.get(wait_s=0) == 20
-    left = 1
-    assert await take_one(slow) == 39
-    with pytest.raises(errors.NotInTime):
-        await slow.get(wait_s=0)
-
-
 def test_a_claim_guards_writes_only_while_it_lasts(client: Client) -> None:
     client.queue("q").put("letter")
     with client.queue("q").take() as task:
         guard = task.guard
         assert client.put("sent", 1, if_=guard)
     assert not client.put("sent", 2, if_=guard)
+
+
+def test_finish_completes_an_item_with_its_writes_only_while_the_lease_has_its_claim(client: Client) -> None:
+    queue = client.queue("q")
+    queue.put("letter")
+    (item,) = client.scan(queue.prefix + "item/")
+    writes = [{"op": "incr", "key": "sent"}]
+    with client.lease(600) as lease, client.lease(600) as other:
+        assert client.call({"op": "queue_take", "queue": "q", "lease": lease.id})["found"]
+        with pytest.raises(errors.LockLost):
+            queue.finish(item, other.id, writes)
+        queue.finish(item, lease.id, writes)
+        with pytest.raises(errors.LockLost):
+            queue.finish(item, lease.id)
+    assert (queue.size(), client["sent"]) == (0, 1)
 
 
 # On simulated time
@@ -67,7 +59,6 @@ SEEDS = st.integers(0, 10_000)
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("either_level")
 @given(seed=SEEDS, items=st.integers(1, size(6, 12)), consumers=st.integers(1, 5), loss=st.sampled_from([0, 0.3]))
 @examples(size(20, 320))
 @simulated()
@@ -96,23 +87,21 @@ async def test_each_item_goes_to_exactly_one_consumer_even_if_gets_time_out(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_large_item_survives_a_competing_claim_and_a_lost_reply(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     await queue.put("x" * 40_000)
     claim = f"{queue.prefix}claim/64{1:014x}"
-    removal = "txn" if "txn" in sim.ops else "queue_get"
     sim.asked.clear()
-    sim.delays_s[removal] = 0.1
+    sim.delays_s["queue_get"] = 0.1
     getting = asyncio.create_task(queue.get(wait_s=1))
-    await sim.until(lambda: removal in sim.ops)
+    await sim.until(lambda: "queue_get" in sim.ops)
     await sim.operate(op="put", key=claim, value=1, ttl=600)
     with pytest.raises(errors.NotInTime):
         await getting
     await sim.operate(op="delete", key=claim)
     sim.delays_s.clear()
-    sim.on_request = lambda request: request["op"] == removal and request.lose_reply()
+    sim.on_request = lambda request: request["op"] == "queue_get" and request.lose_reply()
     with pytest.raises(errors.OutcomeUnknown):
         await queue.get()
     sim.on_request = lambda request: None
@@ -120,7 +109,6 @@ async def test_a_large_item_survives_a_competing_claim_and_a_lost_reply(sim: Obs
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("either_level")
 @given(seed=SEEDS, items=st.integers(1, 8), workers=st.integers(1, 4), deaths=st.integers(0, 4))
 @examples(size(20, 320))
 @simulated()
@@ -149,27 +137,8 @@ async def test_each_item_is_completed_once_however_often_workers_lose_their_clai
     assert await db.count("done/") == items, "what was done is written once, with the end of the item"
 
 
-@pytest.mark.usefixtures("not_upgraded")
-@simulated()
-async def test_an_item_requeued_just_before_it_is_claimed_can_still_be_completed(sim: Observed) -> None:
-    queue = sim.connect().queue("q")
-    await queue.put("letter")
-    sim.asked.clear()
-    sim.delays_s["txn"] = 0.1
-
-    async def put_back() -> None:
-        await sim.until(lambda: "txn" in sim.ops)
-        await sim.operate(op="put", key=f"{queue.prefix}item/64{1:014x}", value="the same letter")
-
-    putting = asyncio.create_task(put_back())
-    async with queue.take() as task:
-        assert putting.done() and task.value == "the same letter"
-    assert not await queue.size()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("busy", "page_bytes"), [(1, queries.SCAN_BYTES_MAX), (3, queries.SCAN_BYTES_MAX), (3, 0)])
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_queue_keeps_its_order_and_priorities_while_others_work(
     sim: Observed, busy: int, page_bytes: int, monkeypatch: pytest.MonkeyPatch
@@ -220,7 +189,6 @@ async def test_reusing_a_task_object_does_not_replay_writes_from_its_previous_us
     assert [(item.key, item.version) for item in written] == [("done/first/a", 1), ("done/second/b", 1)]
 
 
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_waiting_worker_gets_a_new_lease_if_its_lease_expires(sim: Observed) -> None:
     queue = sim.connect().queue("q")
@@ -255,7 +223,6 @@ async def test_an_item_costs_a_single_producer_one_request_and_a_single_worker_t
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("either_level")
 @given(seed=SEEDS, loss=st.sampled_from([0, 0.2]))
 @examples(size(12, 200))
 @simulated()
@@ -285,7 +252,6 @@ async def test_order_and_priorities_are_preserved_when_two_clients_share_a_queue
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_value_that_a_producer_cannot_store_is_refused_and_blocks_nothing(sim: Observed) -> None:
     queue = sim.connect().queue("q")

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import ddb
+from ddb.protocol.grammar import LEVEL_MIN
 from tests.compatibility import queue_data, recipe_data, typed_data
 from tests.compatibility.fixtures import DATA, DAY_S, answer, ask_front, front_of, unpack
 from tests.compatibility.recipe_data import NAME, Diary
@@ -117,8 +118,7 @@ def test_a_cluster_started_on_old_release_data_keeps_its_keys_history_leases_ses
             before, now = answers["statuses"][node.name], node.status()
             for field in ("id", "cluster", "keys", "sessions", "leases"):
                 assert now[field] == before[field], (node.name, field)
-            if before.get("level", 1) == 1:  # else the leases' clock changes it, so the next test stops that
-                assert now["digest"] == before["digest"], node.name
+            assert now["level"] == LEVEL_MIN
             assert [(m["id"], m["role"]) for m in now["members"]] == [(m["id"], m["role"]) for m in before["members"]]
             assert now["term"] > before["term"]
             assert now["snapshot"] == before["snapshot"], "no node needed the data of another"
@@ -137,14 +137,13 @@ def test_a_cluster_started_on_old_release_data_keeps_its_keys_history_leases_ses
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", few(WITH_RECIPES))
-def test_replaying_old_log_entries_of_higher_feature_levels_gives_the_original_digest(
-    release: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("release", few(RELEASES))
+def test_replaying_old_log_entries_gives_the_original_digest(release: str, tmp_path: Path) -> None:
     answers = unpack(release, tmp_path)
-    written = b"".join(path.read_bytes() for path in (tmp_path / "n3" / "log").iterdir())
-    for entry in (b'["level",2,["once",', b'["level",2,["put",', b'["lease_time",'):
-        assert entry in written, entry
+    if release in WITH_RECIPES:
+        written = b"".join(path.read_bytes() for path in (tmp_path / "n3" / "log").iterdir())
+        for entry in (b'["level",2,["once",', b'["level",2,["put",', b'["lease_time",'):
+            assert entry in written, entry
     if release in WITH_TYPES:
         assert b'["timed",' in written and b'["expire",' in written
         assert re.search(rb'\["once",\d+,\d+,\[\d', written), "a write that follows another"

@@ -19,7 +19,6 @@ from ddb.engine.disk_space import DiskSpace
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.errors import CorruptStore, InvariantError, Overloaded, ReadOnly, StartupError
 from ddb.protocol.codec import encode_batch, encode_config
-from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
 from ddb.protocol.messages import Configuration, FreeSpace
 from ddb.service.watchers import Watchers
 from ddb.state.queue_keys import QUEUES
@@ -691,24 +690,19 @@ def test_many_deletions_on_a_full_disk_free_space_before_the_interval_is_over(me
 def filling(member, disk, monkeypatch):
     """A member whose disk can safely take a checkpoint of 15,000 bytes."""
     monkeypatch.setattr(checkpoint_schedule, "CHANGED_BYTES_MIN", 1000)
-    monkeypatch.setattr(type(member.machine.queues), "level", QUEUE_REPAIR_LEVEL)
     disk.room_bytes = 90_000
     return member
 
 
 @pytest.mark.parametrize(
-    ("key", "value_bytes", "level", "is_early"),
+    ("key", "value_bytes", "is_early"),
     [
-        (QUEUES + KEY, 16_000, QUEUE_REPAIR_LEVEL, True),
-        (QUEUES + KEY, 14_000, QUEUE_REPAIR_LEVEL, False),
-        (QUEUES + KEY, 16_000, QUEUE_REPAIR_LEVEL - 1, False),
-        (KEY, 16_000, QUEUE_REPAIR_LEVEL, False),
+        (QUEUES + KEY, 16_000, True),
+        (QUEUES + KEY, 14_000, False),
+        (KEY, 16_000, False),
     ],
 )
-def test_large_queue_writes_trigger_an_early_checkpoint_when_disk_space_is_low(
-    filling, monkeypatch, key, value_bytes, level, is_early
-):
-    monkeypatch.setattr(type(filling.machine.queues), "level", level)
+def test_large_queue_writes_trigger_an_early_checkpoint_when_disk_space_is_low(filling, key, value_bytes, is_early):
     filling.worker.pause()
     filling.apply("put", key, b"1" * value_bytes)
     filling.checkpoints.tick(0.0)

@@ -1,4 +1,4 @@
-"""Runs a node that never writes lease or key expiry time to its log, so its digest changes only on client writes."""
+"""Runs a node that logs no times of leases or keys and keeps its feature level, so only clients change its digest."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import sys
 from unittest import mock
 
 from ddb import node
-from ddb.engine import key_expiry, lease_expiry
+from ddb.engine import engine, key_expiry, lease_expiry
 
 
 def main(arguments: list[str]) -> int:
     """See `ddb.node.main`."""
-    mock.patch.object(lease_expiry, "LEASE_TIME_LEVEL", sys.maxsize).start()
+    mock.patch.object(engine, "LEVEL_MIN", 1).start()
+    mock.patch.object(lease_expiry.LeaseExpiry, "_log_time").start()
     mock.patch.object(key_expiry, "LOG_EVERY_MS", sys.maxsize).start()
     return node.main(arguments)

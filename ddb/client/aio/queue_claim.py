@@ -38,12 +38,6 @@ class Claim(NamedTuple):
         """The end of all the item's keys (state/queue_keys.py)."""
         return self.key[-PLACE_LENGTH:]
 
-    @property
-    def is_plain(self) -> bool:
-        """Whether `PlainQueue` made the claim, because the cluster is old or the user lacks a right. The cluster then
-        counts no attempts, keeps no errors, and has no backoff."""
-        return not self.attempt
-
 
 class ClaimLease(Lease):
     """A consumer's lease, which holds one claim at a time."""
@@ -95,10 +89,3 @@ class ClaimLease(Lease):
     def revoke_in_background(self) -> Background:
         """Send the last requests and the revocation. That continues if the caller is interrupted."""
         return self._give_back()
-
-    async def recycle(self, last: Claim) -> None:
-        """Leave this lease, or a new one, to the client's next take. Its `last` claim must be completed."""
-        if last.is_plain:  # without a session, a delayed copy of a failed claim could still use this lease
-            await self._db._end_and_prefetch(self)
-        else:
-            await self._db._reuse_or_end(self)

@@ -5,26 +5,26 @@ A take is a log entry even if it finds nothing. So a consumer that polls reads f
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
 from ddb.client import requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
-from ddb.client.aio.plain_queue import PlainQueue
 from ddb.client.aio.queue_claim import ClaimLease
 from ddb.client.aio.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage, waiting_s
 from ddb.client.aio.watch import DirectWatch
 from ddb.client.requests import given
 from ddb.client.results import Item, ScanResult
+from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import from_wire
-from ddb.errors import BadRequest, DdbError, Forbidden, LockLost, NotInTime
-from ddb.protocol.phrases import UPGRADE
+from ddb.errors import BadRequest, LockLost, NotInTime
 from ddb.state.commands import TTL_MS_MAX, WHOLE_MAX
 from ddb.state.queue_keys import (
     CLAIM,
     ITEM,
+    PLACE_LENGTH,
     place_of,
 )
 from ddb.util.clock import now
@@ -43,7 +43,6 @@ class QueueLine(ExactlyOnceRecipe):
     ) -> None:
         super().__init__(db, name)
         self.starter = db._starter
-        self.plain = PlainQueue(db, name)
         self.options = given(attempts_max=attempts_max, backoff=checked_wait_s(backoff_s, "backoff_s"))
         self.backoff_s = backoff_s
         self.time_limit_s = checked_wait_s(time_limit_s, "time_limit_s")
@@ -57,17 +56,21 @@ class QueueLine(ExactlyOnceRecipe):
         """Build a request about this queue."""
         return {"op": op, "queue": self.name, **fields}
 
-    def goes_plainly(self, error: DdbError) -> bool:
-        """Whether `error` has refused an operation on the queue that `PlainQueue` may yet carry out: because the
-        cluster is too old, or because the user has the right to only some of the queue's keys."""
-        is_too_new = isinstance(error, BadRequest) and UPGRADE in error.message
-        return not self.options and (is_too_new or (isinstance(error, Forbidden) and error.definite))
+    def claim_key(self, item: Item) -> str:
+        """The key of the claim on `item`."""
+        return self.prefix + CLAIM + item.key[-PLACE_LENGTH:]
 
-    def claim_lost(self) -> LockLost:
-        """The error for a completion that comes too late."""
-        return LockLost(
-            f"The claim on an item in queue {self.name!r} expired or was deleted before the item was completed."
-        )
+    def completion(self, number: int, lease: int, writes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        """Build the request that removes the item `number` and applies `writes`, if `lease` still has its claim."""
+        complete = self.request("queue_complete", number=number, lease=lease)
+        return requests.txn((), [complete, *writes], ()) if writes else complete
+
+    def check_claim(self, outcome: Outcome) -> None:
+        """Raise LockLost if the `outcome` of a completion shows that it came too late."""
+        if isinstance(outcome, BadRequest) and "number" in outcome.fields:
+            raise LockLost(
+                f"The claim on an item in queue {self.name!r} expired or was deleted before the item was completed."
+            ) from None
 
     async def with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[ClaimLease], Awaitable[None]]) -> None:
         """Call `take` with a lease that is kept alive, and with another one if it raises LockLost."""
@@ -84,38 +87,21 @@ class QueueLine(ExactlyOnceRecipe):
         granted = await super()._new_lease(ttl_s)
         return ClaimLease(self._db, granted.id, ttl_s, granted.until_s - ttl_s)
 
-    async def first(
-        self,
-        take_first: Callable[[], Awaitable[bool]],
-        take_plainly: Callable[[Item], Awaitable[bool]],
-        deadline: Deadline,
-        wait_s: float | None,
-    ) -> None:
-        """Call `take_first` until it has got an item, and wait while there is none. If the cluster refuses that, call
-        `take_plainly` with one free item after another. Raises NotInTime at the `deadline`."""
-        # A consumer that will wait must have tried one take, which shows whether the cluster can tell it of an item.
+    async def first(self, take_first: Callable[[], Awaitable[bool]], deadline: Deadline, wait_s: float | None) -> None:
+        """Call `take_first` until it has got an item, and wait while there is none. Raises NotInTime at the
+        `deadline`."""
+        # A consumer that will wait must have tried one take, which shows whether the user has the right to it.
         reads_first = self._db._was_empty.get(self.prefix, not deadline.wait_s)
         while not deadline.is_withdrawn:
-            rev = None
-            try:
-                if not (reads_first and await self._has_nothing_free()):
-                    is_taken = await take_first()
-                    self.remember(was_empty=not is_taken)
-                    if is_taken:
-                        return
-            except DdbError as error:
-                if not self.goes_plainly(error):
-                    raise
-                self.remember(was_empty=False)  # `race` reads first anyway
-                if (rev := await self.plain.race(take_plainly)) is None:
+            if not (reads_first and await self._has_nothing_free()):
+                is_taken = await take_first()
+                self.remember(was_empty=not is_taken)
+                if is_taken:
                     return
             if not deadline.wait_s:
                 break
-            if rev is None:
-                await self._wait_for_turn(deadline)
-            else:
-                await self.plain.wait(rev, deadline)
-            reads_first = rev is None and not deadline.wait_s
+            await self._wait_for_turn(deadline)
+            reads_first = not deadline.wait_s
         raise NotInTime(f"No item became available in queue {self.name!r} within {wait_s} s.")
 
     def remember(self, was_empty: bool) -> None:
@@ -126,16 +112,13 @@ class QueueLine(ExactlyOnceRecipe):
 
     async def _has_nothing_free(self) -> bool:
         """Whether reads prove that no item was free at some moment of this call."""
-        try:
-            items = await self._first_keys(ITEM)
-            if items.more or not items.items:
-                return not items.more
-            claims = await self._first_keys(CLAIM)
-        except Forbidden:
-            return False
+        items = await self._first_keys(ITEM)
+        if items.more or not items.items:
+            return not items.more
+        claims = await self._first_keys(CLAIM)
         # A newer claim does not count, because its item was free at the first read.
         claimed = {claim.key for claim in claims.items if claim.rev <= items.rev}
-        return claimed.issuperset(map(self.plain.claim_key, items.items))
+        return claimed.issuperset(map(self.claim_key, items.items))
 
     async def _first_keys(self, folder: str) -> ScanResult:
         request = requests.ranged("scan", self.prefix + folder, limit=LOOKED_AT_MAX, keys_only=True)

@@ -114,8 +114,6 @@ class Worker(Generic[T]):
         self._ended(claim, error)
         if leaving is not None:
             raise leaving
-        if error is not None and claim.is_plain:  # in place of a backoff
-            await self._pause()
 
     def _judge(self, raised: BaseException | None, runner: Runner) -> BaseException | None:
         """Return the error of work that has ended in time, or None if it has succeeded."""
@@ -173,8 +171,8 @@ class Worker(Generic[T]):
             message = "The worker is stopping and %s is not completed. This attempt will not be counted."
             _log.warning(message, self._name(claim), exc_info=error.__cause__)
         else:
-            attempt = "An attempt" if claim.is_plain else f"Attempt {claim.attempt}"
-            _log.error("%s failed for %s: %s", attempt, self._name(claim), described(error), exc_info=error)
+            message = "Attempt %d failed for %s: %s"
+            _log.error(message, claim.attempt, self._name(claim), described(error), exc_info=error)
 
     def _ended(self, claim: Claim, error: BaseException | None) -> None:
         """Note the end of an attempt, after the cluster was told. The shell worker counts and prints it."""

@@ -1,7 +1,7 @@
 """Queues and counters, whose writes are applied exactly once. docs/queues.md shows how to use them.
 
 The cluster numbers the items and hands them out (state/queues.py). So a put is one request, and a take with its
-completion two. A cluster that has not had `ddb upgrade` refuses those requests, and plain_queue.py then steps in.
+completion two.
 
 This file has the public classes. queue_line.py waits for an item, queue_attempt.py claims and ends it, and
 queue_worker.py does so in a loop.
@@ -29,8 +29,7 @@ from ddb.client.runtime.aio import INTERRUPTS, as_job, interrupt_safe_exit
 from ddb.client.runtime.runner import CutShort
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest, DdbError, Forbidden
-from ddb.protocol.phrases import UPGRADE
+from ddb.errors import BadRequest, DdbError
 from ddb.state.queue_keys import (
     DEAD,
     INFO,
@@ -40,6 +39,7 @@ from ddb.state.queue_keys import (
     PRIORITY_MAX,
     folder_end,
     info_from,
+    number_of,
     parse,
 )
 
@@ -91,32 +91,14 @@ class Queue(ExactlyOnceRecipe):
         if not values:
             raise BadRequest("`values` must contain at least one item.")
         put = self._request("queue_put", values=to_wire(values), **options)
-        try:
-            return await self._once(put, lambda reply: int(reply["number"]))
-        except DdbError as error:
-            if delay_s or not self._inner.goes_plainly(error):
-                raise
-        return await self._inner.plain.put_all(values, priority)
+        return await self._once(put, lambda reply: int(reply["number"]))
 
     async def get(self, wait_s: float | None = None) -> Any:
         """Remove the first item and return its value. Raises `NotInTime` if none is available within `wait_s`. The item
         is lost if the consumer then crashes; use `take` to avoid this."""
-        removal = Removal(self._db, self.name)
-
-        async def remove_first() -> bool:
-            try:
-                return await removal.send(self._request("queue_get"), self._inner.item)
-            except DdbError as error:
-                if self._inner.goes_plainly(error):
-                    removal.forget()
-                raise
-
-        async def remove(item: Item) -> bool:
-            request = self._inner.plain.removal(item)
-            return await removal.send(request, lambda reply: item if reply["succeeded"] else None, item)
-
+        removal = Removal(self._inner)
         try:
-            await self._inner.first(remove_first, remove, Deadline(wait_s), wait_s)
+            await self._inner.first(removal.send, Deadline(wait_s), wait_s)
             item = removal.item
             assert item is not None
             return item.value
@@ -174,15 +156,16 @@ class Queue(ExactlyOnceRecipe):
     async def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
         """Atomically remove an `item` claimed with `lease` and apply `writes`, as `take` does on exit. Raises
         `LockLost` if the claim was lost."""
-        if not await self._once(self._inner.plain.completion(item, lease, writes), results.txn_result):
-            raise self._inner.claim_lost()
+        try:
+            await self._once(self._inner.completion(number_of(item.key), lease, writes), dict)
+        except BadRequest as error:
+            self._inner.check_claim(error)
+            raise
 
     async def size(self) -> int:
         """Return the number of waiting, running and delayed items, excluding failed ones."""
-        try:  # in one count, which can't miss an item that moves
-            return await self._db.count(start=self.prefix + ITEM, end=folder_end(self.prefix + LATER))
-        except Forbidden:
-            return await self._db.count(self.prefix + ITEM)
+        # A single count can't miss an item that moves.
+        return await self._db.count(start=self.prefix + ITEM, end=folder_end(self.prefix + LATER))
 
     async def failed(self) -> list[FailedItem]:
         """Return the items that reached `attempts_max`, sorted by number. They are kept until you call `retry`, `drop`
@@ -298,14 +281,7 @@ class Task:
     @property
     def attempt(self) -> int:
         """The attempt number, starting at 1. Includes attempts whose worker was killed."""
-        self._require_upgrade("attempt")
         return self._attempt.claim.attempt
-
-    def _require_upgrade(self, name: str) -> None:
-        if self._attempt.claim.is_plain:
-            raise BadRequest(
-                f"`task.{name}` requires an upgraded cluster (run {UPGRADE}) and access to all of the queue's keys."
-            )
 
     @property
     def token(self) -> int:
@@ -354,7 +330,6 @@ class Task:
         >>> await db.queue("receipts").get()
         'sent to Ada'
         """
-        self._require_upgrade("enqueue")
         self._attempt.writes.add(enqueuing(self._queue.client, queue, value, priority, delay_s))
 
     async def __aenter__(self) -> Task:

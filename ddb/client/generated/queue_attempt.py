@@ -85,9 +85,7 @@ class Attempt:
         """Claim the first free item. Raises NotInTime at the `deadline`."""
 
         def claim(lease: ClaimLease) -> None:
-            self._queue.first(
-                lambda: self._take_first(lease), lambda item: self._take_plainly(item, lease), deadline, self.wait_s
-            )
+            self._queue.first(lambda: self._take_first(lease), deadline, self.wait_s)
 
         self._queue.with_lease(self.ttl_s, deadline, claim)
 
@@ -100,8 +98,6 @@ class Attempt:
         self._check(lease)
         take = self.build_take(lease)
         (outcome,) = Insisting(self._db, patience).send(take)
-        if isinstance(outcome, BadRequest):  # an old node would also refuse the release, and the revocation with it
-            lease.last_requests = []
         with putting(self._queue.prefix):
             return self.read_take(lease, take, _reply(outcome))
 
@@ -125,16 +121,9 @@ class Attempt:
             self._hold(lease, *taken)
         return taken is not None
 
-    def _take_plainly(self, item: Item, lease: ClaimLease) -> bool:
+    def _hold(self, lease: ClaimLease, item: Item, token: int, attempt: int) -> None:
         self._check(lease)
-        token = self._queue.plain.claim(item, lease)
-        if token is not None:
-            self._hold(lease, item, token)
-        return token is not None
-
-    def _hold(self, lease: ClaimLease, item: Item, token: int, attempt: int = 0) -> None:
-        self._check(lease)
-        claim = Claim(item, self._queue.plain.claim_key(item), lease, token, attempt)
+        claim = Claim(item, self._queue.claim_key(item), lease, token, attempt)
         lease.hold(claim, self._queue.name, outlasts_outages=self.patience is not None)
         self.claimed = claim
 
@@ -217,7 +206,7 @@ class Attempt:
         if ending is not None:
             ending.wait()
         else:
-            lease.recycle(claim)
+            self._db._reuse_or_end(lease)
 
     def _complete(self, following: Attempt | None) -> bool:
         """Complete the item. Returns False if the lease may now have a claim that nobody holds."""
@@ -226,19 +215,13 @@ class Attempt:
         if lease.is_inherited:
             raise LockLost("This item was claimed by the parent process; a forked child can't complete it.")
         self.writes.originals.warn_of_changes()
-        take = []
-        if claim.is_plain:
-            completion = queue.plain.completion(claim.item, lease.id, writes)
-        else:
-            complete = queue.request("queue_complete", number=claim.number, lease=lease.id)
-            completion = requests.txn((), [complete, *writes], ()) if writes else complete
-            if following is not None and not lease.lost:
-                take = [following.build_take(lease)]
+        completion = queue.completion(claim.number, lease.id, writes)
+        take = [following.build_take(lease)] if following is not None and not lease.lost else []
         self._completion = completion
         patience = self.patience or (lambda _, waited_s: self.ttl_s - waited_s)
         outcome, *taken = Insisting(self._db, patience).send(completion, *take)
-        if (isinstance(outcome, BadRequest) and "number" in outcome.fields) or not _reply(outcome).get("succeeded", 1):
-            raise queue.claim_lost()
+        queue.check_claim(outcome)
+        _reply(outcome)
         if following is None or not taken:
             lease.last_requests = []
         # The take gets the same item if it overtakes the completion, and somebody has deleted the first claim.
@@ -277,14 +260,12 @@ class Attempt:
                 claim.lease.last_requests = []
 
     def _fail(self, claim: Claim, error: BaseException) -> None:
-        if not claim.is_plain:
-            fields = {"number": claim.number, "lease": claim.lease.id, "error": described(error)}
-            fields["traceback"] = traceback_end(_traceback_of(error))
-            claim.lease.last_requests.insert(0, self._queue.request("queue_give_back", **fields))
+        fields = {"number": claim.number, "lease": claim.lease.id, "error": described(error)}
+        fields["traceback"] = traceback_end(_traceback_of(error))
+        claim.lease.last_requests.insert(0, self._queue.request("queue_give_back", **fields))
 
     def _release(self, claim: Claim) -> None:
-        if not claim.is_plain:
-            claim.lease.last_requests = [self._queue.request("queue_release", lease=claim.lease.id)]
+        claim.lease.last_requests = [self._queue.request("queue_release", lease=claim.lease.id)]
 
 
 def _reply(outcome: Outcome) -> dict[str, Any]:

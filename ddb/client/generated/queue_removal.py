@@ -9,28 +9,25 @@ Invariant: if `get` fails after it may have removed an item, it puts the item ba
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from ddb.client.generated.core import Core
+from ddb.client import requests
 from ddb.client.generated.numbering import Numbered, Request, end
-from ddb.client.generated.plain_queue import creation
+from ddb.client.generated.queue_line import QueueLine
+from ddb.client.requests import Condition
 from ddb.client.results import Item
 from ddb.client.runtime.threads import Background
 
 _log = logging.getLogger("ddb.client")
-ReadItem = Callable[[Mapping[str, Any]], Item | None]
-"""Tells from a reply which item its request has removed, if any."""
 
 
 class Removal:
-    """The progress of one call of `get` on the queue `name`."""
+    """The progress of one call of `get` on `queue`."""
 
-    def __init__(self, db: Core, name: str) -> None:
-        self._db = db
-        self._name = name
-        self._read: ReadItem = lambda reply: None
-        self._chosen: Item | None = None
+    def __init__(self, queue: QueueLine) -> None:
+        self._db = queue.client
+        self._queue = queue
         self._begun: list[Request] = []  # the requests that have a sequence number, and may have been sent
         self._reply: dict[str, Any] | None = None
         self._put: Numbered | None = None  # the write that restores the item
@@ -38,25 +35,17 @@ class Removal:
     @property
     def item(self) -> Item | None:
         """The item that is known to be removed."""
-        return None if self._reply is None else self._read(self._reply)
+        return None if self._reply is None else self._queue.item(self._reply)
 
-    def send(self, request: Request, read: ReadItem, chosen: Item | None = None) -> bool:
-        """Send a `request` that may remove an item, and return whether it has. It may name a `chosen` one."""
+    def send(self) -> bool:
+        """Ask the cluster to remove the first item, and return whether there was one."""
         self._begun = []
         self._reply = None
-        self._read = read
-        self._chosen = chosen
         self._db._begin_risk(self)
-        self._reply = self._db._send(request, self._begun, True, self._db.timeout_s)
+        self._reply = self._db._send(self._queue.request("queue_get"), self._begun, True, self._db.timeout_s)
         self._db._end_risk(self)
         end(self._begun)
         return self.item is not None
-
-    def forget(self) -> None:
-        """Note that the latest request has removed nothing."""
-        self._db._end_risk(self)
-        end(self._begun)
-        self._begun = []
 
     def clean_up(self, error: BaseException) -> Background | None:
         """Clean up after `error` has stopped the call. Returns the thread that puts the item back, if one is needed.
@@ -64,7 +53,8 @@ class Removal:
         putting = None if getattr(error, "definite", False) else self._put_back()
         self._db._end_risk(self)
         if putting is None:
-            self.forget()
+            end(self._begun)
+            self._begun = []
         return putting
 
     def _put_back(self) -> Background | None:
@@ -73,18 +63,19 @@ class Removal:
         item = self.item
         if not self._begun or (self._reply and item is None):
             return None
-        item = item or self._chosen
-        risk = f"{'an item' if item is None else f'the item {item.key}'} of the queue {self._name!r} may be lost"
+        which = "an item" if item is None else f"the item {item.key}"
+        risk = f"{which} of the queue {self._queue.name!r} may be lost"
         removal = self._begun[-1]
         if not isinstance(removal, Numbered):
             _log.warning("%s: The client can't requeue it because no session could be opened.", risk)
             return None
         with removal.window.monitor.lock:
-            put = self._put = self._put or removal.window.number(creation({}))
+            put = self._put = self._put or removal.window.number(requests.txn((), (), ()))
 
         def fill_put(reply: Mapping[str, Any]) -> bool:
-            if (removed := self._read(reply)) is not None:
-                put.update(creation({removed.key: removed.value}))
+            if (removed := self._queue.item(reply)) is not None:
+                is_free: Condition = {"key": removed.key, "exists": False}
+                put.update(requests.txn(is_free, {"op": "put", "key": removed.key, "value": removed.value}, ()))
             return removed is not None
 
         if self._reply:

@@ -4,7 +4,7 @@
 """Queues and counters, whose writes are applied exactly once. docs/queues.md shows how to use them.
 
 The cluster numbers the items and hands them out (state/queues.py). So a put is one request, and a take with its
-completion two. A cluster that has not had `ddb upgrade` refuses those requests, and plain_queue.py then steps in.
+completion two.
 
 This file has the public classes. queue_line.py waits for an item, queue_attempt.py claims and ends it, and
 queue_worker.py does so in a loop.
@@ -32,8 +32,7 @@ from ddb.client.runtime.threads import INTERRUPTS, as_job, interrupt_safe_exit
 from ddb.client.runtime.runner import CutShort
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest, DdbError, Forbidden
-from ddb.protocol.phrases import UPGRADE
+from ddb.errors import BadRequest, DdbError
 from ddb.state.queue_keys import (
     DEAD,
     INFO,
@@ -43,6 +42,7 @@ from ddb.state.queue_keys import (
     PRIORITY_MAX,
     folder_end,
     info_from,
+    number_of,
     parse,
 )
 
@@ -94,32 +94,14 @@ class Queue(ExactlyOnceRecipe):
         if not values:
             raise BadRequest("`values` must contain at least one item.")
         put = self._request("queue_put", values=to_wire(values), **options)
-        try:
-            return self._once(put, lambda reply: int(reply["number"]))
-        except DdbError as error:
-            if delay_s or not self._inner.goes_plainly(error):
-                raise
-        return self._inner.plain.put_all(values, priority)
+        return self._once(put, lambda reply: int(reply["number"]))
 
     def get(self, wait_s: float | None = None) -> Any:
         """Remove the first item and return its value. Raises `NotInTime` if none is available within `wait_s`. The item
         is lost if the consumer then crashes; use `take` to avoid this."""
-        removal = Removal(self._db, self.name)
-
-        def remove_first() -> bool:
-            try:
-                return removal.send(self._request("queue_get"), self._inner.item)
-            except DdbError as error:
-                if self._inner.goes_plainly(error):
-                    removal.forget()
-                raise
-
-        def remove(item: Item) -> bool:
-            request = self._inner.plain.removal(item)
-            return removal.send(request, lambda reply: item if reply["succeeded"] else None, item)
-
+        removal = Removal(self._inner)
         try:
-            self._inner.first(remove_first, remove, Deadline(wait_s), wait_s)
+            self._inner.first(removal.send, Deadline(wait_s), wait_s)
             item = removal.item
             assert item is not None
             return item.value
@@ -177,15 +159,16 @@ class Queue(ExactlyOnceRecipe):
     def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
         """Atomically remove an `item` claimed with `lease` and apply `writes`, as `take` does on exit. Raises
         `LockLost` if the claim was lost."""
-        if not self._once(self._inner.plain.completion(item, lease, writes), results.txn_result):
-            raise self._inner.claim_lost()
+        try:
+            self._once(self._inner.completion(number_of(item.key), lease, writes), dict)
+        except BadRequest as error:
+            self._inner.check_claim(error)
+            raise
 
     def size(self) -> int:
         """Return the number of waiting, running and delayed items, excluding failed ones."""
-        try:  # in one count, which can't miss an item that moves
-            return self._db.count(start=self.prefix + ITEM, end=folder_end(self.prefix + LATER))
-        except Forbidden:
-            return self._db.count(self.prefix + ITEM)
+        # A single count can't miss an item that moves.
+        return self._db.count(start=self.prefix + ITEM, end=folder_end(self.prefix + LATER))
 
     def failed(self) -> list[FailedItem]:
         """Return the items that reached `attempts_max`, sorted by number. They are kept until you call `retry`, `drop`
@@ -301,14 +284,7 @@ class Task:
     @property
     def attempt(self) -> int:
         """The attempt number, starting at 1. Includes attempts whose worker was killed."""
-        self._require_upgrade("attempt")
         return self._attempt.claim.attempt
-
-    def _require_upgrade(self, name: str) -> None:
-        if self._attempt.claim.is_plain:
-            raise BadRequest(
-                f"`task.{name}` requires an upgraded cluster (run {UPGRADE}) and access to all of the queue's keys."
-            )
 
     @property
     def token(self) -> int:
@@ -357,7 +333,6 @@ class Task:
         >>> db.queue("receipts").get()
         'sent to Ada'
         """
-        self._require_upgrade("enqueue")
         self._attempt.writes.add(enqueuing(self._queue.client, queue, value, priority, delay_s))
 
     def __enter__(self) -> Task:

@@ -119,11 +119,6 @@ def numbered_items(client: Client, prefix: str, numbers: Sequence[int], whole: b
     return _described(client, [ItemKey(prefix, folder, place) for place in places for folder in WITH_VALUE], whole)
 
 
-def failed_numbers(client: Client, prefix: str) -> list[int]:
-    """The numbers of all failed items."""
-    return [key.number for key in _keys(client, prefix + DEAD)]
-
-
 def backing_off(client: Client, prefix: str) -> list[int]:
     """The numbers of the items that are delayed because they failed. Advice to promote must always name them: by the
     time it is pasted, the queue may have items that are delayed on purpose."""

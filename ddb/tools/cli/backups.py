@@ -29,8 +29,6 @@ from typing import Any, BinaryIO, Final
 
 from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
-from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
-from ddb.protocol.messages import Configuration
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, remove_if_there, write_all
 from ddb.tools.cli import calls, streams
@@ -284,7 +282,6 @@ def restore(_: None, args: argparse.Namespace) -> int:
                 "This is a new cluster. To replace the old one, first stop all its nodes, and then follow the restored "
                 "node's log. If you only lost one member, start it with an empty directory instead."
             )
-    _warn_of_old_numbers(meta.configuration)
     return OK
 
 
@@ -317,16 +314,7 @@ def recover(_: None, args: argparse.Namespace) -> int:
             return ERROR
         found.begin_cluster()
     say("Done. Start this node as before, and the others with empty data directories.")
-    _warn_of_old_numbers(found.configuration)
     return OK
-
-
-def _warn_of_old_numbers(config: Configuration | None) -> None:
-    if config is not None and config.level < QUEUE_REPAIR_LEVEL:
-        complain(
-            "This data is from an older version. If you use queues, run `ddb upgrade` before starting producers. "
-            "Until then, new items may reuse old item numbers."
-        )
 
 
 def _directory(args: argparse.Namespace) -> Path:

@@ -6,13 +6,16 @@ from typing import Any
 
 from ddb.client.generated.client import Client
 from ddb.errors import BadRequest
-from ddb.protocol.grammar import QUEUE_LEVEL
+from ddb.protocol.grammar import LEVEL_MIN
+from ddb.protocol.phrases import UPGRADE
 from ddb.state.queue_keys import LATER, parse
 
 
-def runs_queues(client: Client) -> bool:
-    """Whether the cluster numbers and moves items itself, as it does after `ddb upgrade`."""
-    return int(client.status().get("level", 0)) >= QUEUE_LEVEL
+def require_upgraded(client: Client) -> None:
+    """Raise BadRequest if an older leader keeps the cluster below LEVEL_MIN, where plain writes can damage queues. Call
+    this after a request that needed the leader, because a node may not know the level before."""
+    if (level := client.status()["level"]) < LEVEL_MIN:
+        raise BadRequest(f"Nothing was changed, because the cluster is still at feature level {level}. Run {UPGRADE}.")
 
 
 def is_delayed(key: str) -> bool:
@@ -26,10 +29,3 @@ def copied_ttl(record: dict[str, Any], key: str, into: str) -> dict[str, Any]:
     gets none, because there it would expire."""
     is_outside = into and is_delayed(key.removeprefix(into))
     return {"ttl": record["ttl"]} if "ttl" in record and not is_outside else {}
-
-
-def check_delays(target: Client, ops: list[dict[str, Any]]) -> None:
-    """Raise BadRequest if `ops` put a delayed item that `target` would let expire."""
-    key = next((op["key"] for op in ops if "ttl" in op and is_delayed(op["key"])), None)
-    if key and not runs_queues(target):
-        raise BadRequest(f"The target cluster would lose the delayed item {key!r}. Run `ddb upgrade` on it first.")

@@ -16,8 +16,7 @@ from typing import Final
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.client.values import from_wire
-from ddb.errors import BadRequest, DdbError
-from ddb.protocol.phrases import UPGRADE
+from ddb.errors import DdbError
 from ddb.state.commands import WHOLE_MAX
 from ddb.state.queue_keys import PRIORITY, PRIORITY_MAX
 from ddb.tools.admin import queue_summary, recipes
@@ -36,7 +35,6 @@ from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 SHOWN_ITEMS: Final = 20
-PIPELINED_RETRIES: Final = 50  # before `ddb upgrade`; each is a commit, and together they have one timeout
 _NUMBER: Final = Argument("NUMBER", "an item's number", whole(1, WHOLE_MAX))
 _PUT_OPTIONS: Final = (
     Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)"),
@@ -238,12 +236,7 @@ def _retry_all(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     # List them first, because the retried items may soon back off, too.
     backing_off = queue_summary.backing_off(client, queue.prefix) if counts["delayed"] else []
     with _progress("retried", counts["failed"]) as show:
-        try:
-            retried = queue._in_steps("queue_retry_all", "retried", show)
-        except BadRequest as error:
-            if UPGRADE not in error.message:
-                raise
-            retried = _retry_each(client, queue, show)
+        retried = queue._in_steps("queue_retry_all", "retried", show)
     if count := len(backing_off):
         promote = command_line(args, "queue promote", [queue.name, *map(str, backing_off[:ADVISED_ITEMS_MAX])])
         state = "1 item is backing off and was" if count == 1 else f"{count:,} items are backing off and were"
@@ -252,18 +245,6 @@ def _retry_all(client: Client, queue: Queue, args: argparse.Namespace) -> int:
         kept = f" This leaves {plural(others, 'other item')} delayed." if others > 0 else ""
         complain(f"{state} not retried. To skip the backoff{which}, run `{promote}`.{kept}")
     return _done(args, "retried", retried)
-
-
-def _retry_each(client: Client, queue: Queue, show: Callable[[int], None]) -> int:
-    """Retry all failed items in a cluster that has no `queue_retry_all`."""
-    wanted = [queue._request("queue_retry", number=n) for n in queue_summary.failed_numbers(client, queue.prefix)]
-    retried = 0
-    for first in range(0, len(wanted), PIPELINED_RETRIES):
-        with client.session(), client.pipeline() as pipe:
-            calls = [pipe._add(request, dict) for request in wanted[first : first + PIPELINED_RETRIES]]
-        retried += sum(call.result["found"] for call in calls)
-        show(retried)
-    return retried
 
 
 def _promote(client: Client, queue: Queue, args: argparse.Namespace) -> int:

@@ -52,7 +52,7 @@ from ddb.tools.cli.console import (
 )
 from ddb.tools.cli.leased_keys import leased_among
 from ddb.tools.cli.progress import Progress, weight
-from ddb.tools.cli.queue_items import is_delayed, runs_queues
+from ddb.tools.cli.queue_items import is_delayed, require_upgraded
 from ddb.tools.cli.type_changes import TypeWarning
 from ddb.tools.cli.undo_plan import (
     BACK,
@@ -172,9 +172,8 @@ def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[
     try:
         chosen, latest = _changes_with_previous(client, prefix, first, last)
         later = _changes(client, _with_other_folders(client, prefix), last + 1, latest)
-        reversals = plan(
-            itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last), runs_queues(client)
-        )
+        require_upgraded(client)
+        reversals = plan(itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last))
     except Forbidden as error:
         raise Forbidden(f"{error.message} To undo changes to your own keys, name them with --prefix.") from None
     if not reversals:

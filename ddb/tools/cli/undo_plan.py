@@ -9,7 +9,7 @@ Invariants:
 - A revision in which a consumer has completed an item stays whole: the item stays gone, and its results stay.
 - A key ends when its old value would have ended. If that time is over, the key is deleted.
 - The keys of a queue, a counter, a job or a replicated object must fit together. An undo brings them back only if they
-  were deleted, and then all or none. If the cluster never reuses a number, each item of a queue stands alone.
+  were deleted, and then all or none. The cluster never reuses a number, so each item of a queue stands alone.
 - An item that has moved to another folder was not deleted. A delayed item comes back even if it is due by now.
 """
 
@@ -98,14 +98,11 @@ def completions(changes: Iterable[Change]) -> dict[int, str]:
     return found
 
 
-def plan(
-    changes: Iterable[Change], revisions: Sequence[range], staying: Mapping[int, str], is_upgraded: bool = False
-) -> list[Reversal]:
+def plan(changes: Iterable[Change], revisions: Sequence[range], staying: Mapping[int, str]) -> list[Reversal]:
     """Return a Reversal for each key that the `revisions` have changed, sorted by key. `changes` is the history from
     the first of them until now. `staying` has the revisions that must not be undone, each with the reason. Raises
-    DdbError if the history lacks a value that a change has replaced. `is_upgraded` says that the cluster never
-    reuses the number of an item."""
-    planner = _Planner(staying, is_upgraded)
+    DdbError if the history lacks a value that a change has replaced."""
+    planner = _Planner(staying)
     for change in changes:
         planner.note_arrival(change)
         if any(change["rev"] in some for some in revisions):
@@ -130,9 +127,8 @@ def return_to(key: str, old: dict[str, Any] | None, now: dict[str, Any] | None, 
 class _Planner:
     """What `plan` knows of each key while it reads the history in order."""
 
-    def __init__(self, staying: Mapping[int, str], is_upgraded: bool) -> None:
+    def __init__(self, staying: Mapping[int, str]) -> None:
         self._staying = staying
-        self._is_upgraded = is_upgraded
         self._found: dict[str, Reversal] = {}
         self._kept: dict[str, str] = {}  # the keys with a change that stays, each with the reason
         self._is_back: dict[str, bool] = {}
@@ -149,7 +145,7 @@ class _Planner:
     def note_chosen(self, change: Change) -> None:
         """Note a change by one of the revisions to undo."""
         key = change["key"]
-        if self._is_upgraded and counted_by(key):
+        if counted_by(key):
             self._kept[key] = REMEMBERED
         elif reason := _why_it_stays(change, self._staying):
             self._keep(key, reason)
@@ -193,7 +189,7 @@ class _Planner:
     def _add(self, change: Change) -> Reversal:
         one = _reversal_of(change)
         item = parse(one.key)
-        one.owner = item.prefix + item.place if item and self._is_upgraded else _owner_of(one.key)
+        one.owner = item.prefix + item.place if item else _owner_of(one.key)
         self._found[one.key] = one
         return one
 

@@ -6,7 +6,6 @@ import pytest
 
 from ddb.state.queue_keys import TICKETS, queue_prefix
 from ddb.tools.admin.recovery import Recovery, restore
-from ddb.tools.cli import main
 from tests.support.restoring import FILE, Operator, saved, started
 from tests.support.simulated import Simulated
 
@@ -72,20 +71,14 @@ def test_a_restore_also_advances_the_item_counter_that_older_clients_use():
 
 
 @pytest.mark.parametrize("level", [3, 4])
-def test_item_numbers_restored_from_an_older_backup_jump_ahead_on_upgrade(level, monkeypatch, tmp_path, capsys):
-    monkeypatch.setattr("ddb.cluster.founding.LEVELS", (1, level))
-    old = Simulated(1)
-    old.settle()
-    counter = queue_prefix(KNOWN) + TICKETS
-    ask(old, "incr", key=counter)
-    backup, _ = saved(old)
+def test_item_numbers_restored_from_an_older_backup_jump_ahead_before_the_first_write(level, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("ddb.cluster.founding.LEVELS", (1, level))
+        patch.setattr("ddb.engine.engine.LEVEL_MIN", level)
+        old = Simulated(1)
+        old.settle()
+        ask(old, "incr", key=queue_prefix(KNOWN) + TICKETS)
+        backup, _ = saved(old)
+    assert ask(old, "status")["level"] == level
     new = restored(backup)
-    assert ask(new, "incr", key=counter)["value"] == 2, "as at a member of that release"
-    for cluster in (old, new):
-        ask(cluster, "upgrade")
-    assert put(old, KNOWN) == 2
     assert put(new, KNOWN) == put(new, UNKNOWN) > 10**15
-
-    (tmp_path / "old.db").write_bytes(backup.content(FILE))
-    assert main.main(["restore", str(tmp_path / "old.db"), "--data-dir", str(tmp_path / "new")]) == 0
-    assert "`ddb upgrade`" in capsys.readouterr().err

@@ -34,7 +34,7 @@ from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
 from ddb.tools.cli.progress import Progress, Show, insist, weight
-from ddb.tools.cli.queue_items import check_delays, copied_ttl
+from ddb.tools.cli.queue_items import copied_ttl, require_upgraded
 from ddb.tools.cli.streams import is_stream
 from ddb.tools.cli.type_changes import TypeWarning
 from ddb.util import text
@@ -202,6 +202,7 @@ class Importer:
     def __enter__(self) -> Importer:
         former = self._resume()
         self._open_session()
+        require_upgraded(self._client)
         if former is not None:
             self._call({"op": "session_close", "client": former})
         return self
@@ -248,7 +249,6 @@ class Importer:
         """Send `ops`, and record the progress. They come from the input between line `first` and `end`."""
         step = TXN_OPS if any(op["key"].startswith(QUEUES) for op in ops) else BATCH_OPS
         try:
-            check_delays(self._client, ops)
             for start in range(0, len(ops), step):
                 self._write_allowed(ops[start : start + step])
         except (BadRequest, TooLarge) as error:

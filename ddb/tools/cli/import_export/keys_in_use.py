@@ -2,7 +2,7 @@
 
 - A key with a lease. A put would detach it, so it would outlive its program.
 - An item of a queue, in whichever folder, and its info. An item of the input may have the number of another one.
-- The counter of a queue, if the import would set it back. Clients up to 5.2.0 would then overwrite items.
+- The counter of a queue, if the import would set it back.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ from ddb import wire
 from ddb.client.generated.client import Client
 from ddb.client.values import to_wire
 from ddb.errors import Forbidden
-from ddb.state.queue_keys import INFO, ITEM, WITH_VALUE, ItemKey, counted_by, parse
+from ddb.state.queue_keys import INFO, WITH_VALUE, ItemKey, counted_by, parse
 from ddb.tools.cli.leased_keys import all_leased
-from ddb.tools.cli.queue_items import runs_queues
 from ddb.util.plural import plural
 
 Operation = dict[str, Any]
@@ -58,8 +57,7 @@ class KeysInUse:
             self._leased = all_leased(self._client)
             self._list_at = began_at + (time.monotonic() - began_at) / LISTING_SHARE
         items = {op["key"]: item for op in ops if (item := parse(op["key"]))}
-        folders = WITH_VALUE if items and runs_queues(self._client) else (ITEM,)
-        guarded = sorted({item.within(folder) for item in items.values() for folder in (*folders, item.folder)})
+        guarded = sorted({item.within(folder) for item in items.values() for folder in (*WITH_VALUE, item.folder)})
         counters = [op["key"] for op in ops if counted_by(op["key"])]
         with contextlib.suppress(Forbidden), self._client.pipeline() as pipeline:
             reads = {key: pipeline.get(key) for key in guarded + counters}

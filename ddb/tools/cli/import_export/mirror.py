@@ -40,7 +40,7 @@ from ddb.tools.cli.arguments import PREFIX, QUIET, UNREACHABLE_S, Argument, comm
 from ddb.tools.cli.changes import history_pages
 from ddb.tools.cli.console import OK, UsageError, complain
 from ddb.tools.cli.progress import Progress, Show, weight
-from ddb.tools.cli.queue_items import check_delays, copied_ttl
+from ddb.tools.cli.queue_items import copied_ttl, require_upgraded
 from ddb.util.plural import plural
 
 POSITIONS: Final = "ddb.mirror/"
@@ -172,6 +172,7 @@ class Mirror:
             with contextlib.suppress(Overtaken):  # an older mirror wrote between our read and our write, so try again
                 self._write([], position)  # take over: the older mirror's next write fails, and it stops
                 break
+        require_upgraded(self._target)
         position, known, pause_s = None if anew else position, True, 0.1
         while True:
             try:
@@ -338,7 +339,6 @@ class Mirror:
     def _step(self, ops: list[Op], fields: dict[str, Any]) -> None:
         """Run one transaction that applies `ops` and updates these `fields` of the stored position. It succeeds only if
         the position is unchanged since this mirror last read or wrote it."""
-        check_delays(self._target, ops)
         mark = secrets.token_hex(8)
         value = {**self._identity, **self._last, **fields, "by": self._run_id, "mark": mark}
         then = [*ops, {"op": "put", "key": self._key, "value": value}]

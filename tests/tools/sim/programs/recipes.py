@@ -248,7 +248,6 @@ class Queues(Leased):
     """Programs put items into a queue, and get or take them."""
 
     aims = (*Leased.aims, Scenario(kinds=("slow disks",), closes=True, timeouts_s=(1.0,)))
-    has_plain_queue = True
     work_s: tuple[float, ...] = (0.0, 0.5)
 
     def begin(self) -> None:

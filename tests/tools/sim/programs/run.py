@@ -10,10 +10,8 @@ import random
 import traceback
 from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 from ddb.config import Timing
-from ddb.protocol.grammar import LEVELS, QUEUE_LEVEL
 from ddb.tools.sim.invariants import Violation
 from tests.support.simulated import SimulatedPrograms
 from tests.tools.sim.programs import expiry, jobs, keys, overdue, recipes, twins, views
@@ -66,7 +64,6 @@ class Run(logging.Handler):
         self.workload = (BY_NAME[workload] if workload else WORKLOADS[seed % len(WORKLOADS)])(self)
         self.scenario = rng.choice(self.workload.aims) if rng.random() < 0.5 else Scenario.draw(rng)
         self.conditions = self.scenario.conditions
-        self.level = QUEUE_LEVEL - 1 if self.workload.has_plain_queue and seed % 3 == 2 else LEVELS[-1]
         self.sim = SimulatedPrograms(3, seed, timing=TIMING, replace_after_s=600.0)
         self.violation: Violation | None = None
         self.is_over = False
@@ -76,7 +73,7 @@ class Run(logging.Handler):
         self._warnings: list[str] = []
 
     def play(self) -> Run:
-        with self._alone(), mock.patch("ddb.cluster.founding.LEVELS", (1, self.level)), self.sim as sim:
+        with self._alone(), self.sim as sim:
             names = [f"p{number + 1}" for number in range(self.workload.programs)]
             self.conditions.apply(sim, names)
             span_s = self.workload.span_s

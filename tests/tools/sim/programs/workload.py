@@ -21,7 +21,6 @@ class Workload(ABC):
     """The work of a run. Its `programs` share this object, so it sees what all of them believe."""
 
     programs = 3
-    has_plain_queue = False  # whether each third seed has a cluster in which clients number and claim the items
     span_s = FAULTS_S  # in which steps and faults begin
     pauses_s: tuple[float, ...] = (0.0, 0.05, 0.5, 1.0)  # between two steps
     aims: tuple[Scenario, ...] = (FAR_FAILOVER,)

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from ddb import aio
 from ddb.client.recipe_keys import prefix_of
-from ddb.protocol.grammar import QUEUE_LEVEL
 from ddb.state.queue_keys import PLACE_LENGTH
 from tests.tools.sim.programs.keys import Write
 from tests.tools.sim.programs.mixed.feature import NAME, Feature
@@ -41,7 +40,6 @@ class Queue(Feature):
     def __init__(self, workload: Mixed) -> None:
         super().__init__(workload)
         self._queues: dict[aio.Client, aio.Queue] = {}
-        self._is_upgraded = workload.run.level >= QUEUE_LEVEL
         self._puts: list[Write] = []
         self._put_after: dict[int, int] = {}  # for each item, the last revision before its put began
         self._first: dict[int, Change] = {}  # the put that has added each item
@@ -50,8 +48,7 @@ class Queue(Feature):
         self._done = Counter[int]()  # as the consumers were told
 
     async def step(self, me: Program) -> None:
-        options = {"attempts_max": 2, "backoff_s": 0.5} if self._is_upgraded else {}
-        queue = self._queues.setdefault(me.db, me.db.queue(NAME, **options))
+        queue = self._queues.setdefault(me.db, me.db.queue(NAME, attempts_max=2, backoff_s=0.5))
         use = me.rng.choices([self._put, self._take, self._get], [4, 4, 1])[0]
         for _ in range(me.rng.choice([1, 1, 3])):
             with contextlib.suppress(WorkFailed):
@@ -62,7 +59,7 @@ class Queue(Feature):
         self._puts.append(put)
         self._put_after[put.number] = self.history.catch_up()
         with put.trying(), me.expecting(f"put {put.number}"):
-            await queue.put(put.number, delay_s=me.rng.choice([0, 0, 1.0]) if self._is_upgraded else 0)
+            await queue.put(put.number, delay_s=me.rng.choice([0, 0, 1.0]))
 
     async def _get(self, me: Program, queue: aio.Queue) -> None:
         with me.expecting("get"):

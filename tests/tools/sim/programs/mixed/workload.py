@@ -21,7 +21,6 @@ class Mixed(Workload):
     """Each program uses a queue and a few other features, one after the other."""
 
     programs = 4
-    has_plain_queue = True
     pauses_s = (0.0, 0.1, 0.5, 1.0)
     aims = (
         Scenario(),
