@@ -178,8 +178,7 @@ class Cluster:
         self.healed = False
         # Set once a fault has made a disk lose acknowledged entries undetectably. Only then may a node report lost
         # writes.
-        self.may_lose_writes = False
-        self.corrupted: set[str] = set()  # hosts on whose disk a fault has flipped a bit or cut off the log's end
+        self.corrupted: set[str] = set()  # hosts on whose disk a fault has flipped a bit
         # The hosts that a fault has made lose data. `damaged` removes those that have recovered.
         self._damaged: dict[str, Loss] = {}
         # For each host, an old copy of its disk that a fault may restore, and the voters at the time of that copy.
@@ -481,7 +480,7 @@ class Cluster:
             if self.registry_knows:  # otherwise wait, because a node without data might found a second cluster
                 self.wipe(name)
                 self.count("damaged node joined as a new one")
-        elif isinstance(error, WritesLost) and not self.may_lose_writes:
+        elif isinstance(error, WritesLost):
             raise Violation(NO_FALSE_ALARM, name, why)
         elif isinstance(error, Superseded):
             self.corrupted.discard(name)

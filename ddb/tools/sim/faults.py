@@ -90,26 +90,6 @@ def _one_way(fault: Fault, cluster: Cluster) -> Undo:
     return _block(cluster, links if variant < 2 else [(dst, src) for src, dst in links])
 
 
-def _mute(fault: Fault, cluster: Cluster) -> Undo:
-    """One node hears the others, but can't send."""
-    victim, *others = cluster.nodes_from(fault.where)
-    return _block(cluster, [(victim, other) for other in others])
-
-
-def _deafen(fault: Fault, cluster: Cluster) -> Undo:
-    """One node can send, but hears nobody."""
-    victim, *others = cluster.nodes_from(fault.where)
-    return _block(cluster, [(other, victim) for other in others])
-
-
-def _ring(fault: Fault, cluster: Cluster) -> Undo:
-    """Each node reaches only its two neighbours."""
-    order = cluster.nodes_from(fault.where)
-    count = len(order)
-    apart = [(order[n], order[(n + distance) % count]) for n in range(count) for distance in range(2, count - 1)]
-    return _block(cluster, apart)
-
-
 def _split(fault: Fault, cluster: Cluster) -> Undo:
     """The nodes are split into two groups that can't reach each other."""
     order = cluster.nodes_from(fault.where)
@@ -281,24 +261,6 @@ def _flip(fault: Fault, cluster: Cluster) -> None:
         cluster.count(f"bit flipped in {'the log' if path.suffix == '.log' else 'the snapshot'}")
 
 
-def _lost_tail(fault: Fault, cluster: Cluster) -> None:
-    """A disk loses the end of the log although it had reported it as durable. A node can't tell that from a torn write,
-    so this fault shows what breaks on a disk that lies."""
-    name = cluster.victim(fault.where)
-    disk = cluster.hosts[name].disk
-    if not cluster.may_lose_data(name):
-        return
-    cluster.kill(name, power=True, restart_s=fault.for_s)
-    cluster.may_lose_writes = True
-    cluster.history.forget(cluster.damaged[name].id)
-    last = max((path for path in disk.names if path.suffix == ".log" and disk.content(path)), default=None)
-    if last is not None:
-        content = disk.content(last).rstrip(b"\0\n")
-        disk.put(last, content[: max(1, len(content) - 1 - int(fault.how * 400))])
-        cluster.corrupted.add(name)
-        cluster.count("durable tail lost")
-
-
 def _wipe(fault: Fault, cluster: Cluster) -> None:
     """A machine comes back with an empty disk."""
     name = cluster.victim(fault.where)
@@ -342,11 +304,6 @@ def _registry_wiped(fault: Fault, cluster: Cluster) -> None:
         cluster.kill("registry", power=True, restart_s=fault.for_s)
         cluster.hosts["registry"].disk.wipe()
         cluster.count("registry wiped")
-
-
-def _registry_slow(fault: Fault, cluster: Cluster) -> Undo:
-    """All links of the registry are slow."""
-    return _slow(cluster, _between(["registry"], cluster.nodes_from(fault.where)), 0.1 + fault.how)
 
 
 def _join(fault: Fault, cluster: Cluster) -> None:
@@ -420,13 +377,5 @@ _FUNCTIONS: Final[tuple[Callable[[Fault, Cluster], Undo], ...]] = (
 )
 KINDS: Final = {function.__name__[1:].replace("_", "-"): function for function in _FUNCTIONS}
 """The kinds of faults that a seed draws from, by the name that `--faults` takes."""
-ALL_KINDS: Final = {
-    **KINDS,
-    "mute": _mute,
-    "deafen": _deafen,
-    "ring": _ring,
-    "lost-tail": _lost_tail,
-    "registry-slow": _registry_slow,
-    "overload": _overload,
-}
-"""All kinds of faults: `KINDS`, and some more that occur only if `--faults` names them."""
+ALL_KINDS: Final = {**KINDS, "overload": _overload}
+"""All kinds of faults: `KINDS`, and one that occurs only if `--faults` names it."""

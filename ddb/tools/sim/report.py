@@ -62,26 +62,21 @@ class Tally:
         yield f"events: {', '.join(events) or 'none'}"
 
     def to_json(self) -> dict[str, Any]:
-        """The summary as JSON. `met`, `rule` and `what` repeat `events`, `invariant` and `evidence` under the names
-        that version 4.0.0 used, for scripts that still read those."""
-        events = dict(sorted(self.events.items()))
+        """The summary as JSON."""
         return {
             "runs": self.runs,
             "steps": self.steps,
             "simulated_s": round(self.simulated_s, 3),
             "took_s": round(self.took_s, 3),
             "operations": self.operations,
-            "events": events,
-            "met": events,
+            "events": dict(sorted(self.events.items())),
             "violations": [
                 {
                     "seed": result.options.seed,
                     "step": result.steps,
                     "invariant": result.violation.invariant,
-                    "rule": result.violation.invariant,
                     "host": result.violation.host,
                     "evidence": result.violation.evidence,
-                    "what": result.violation.evidence,
                     "command": result.options.command(result.steps),
                 }
                 for result in self.failures
