@@ -164,14 +164,15 @@ def history(client: Client, args: argparse.Namespace) -> int:
 
     The history has all of the last 20,000 writes (see the nodes' --retain option). Beyond that, nodes keep up to 10
     versions of each key for 30 days. `ddb history KEY` includes them, and `ddb revert` restores one. Without KEY, or
-    with --from, --json or --output, add --versions to see them.
+    with --from, --json or a format for programs, add --versions to see them.
 
     In a secured cluster, the default and JSON output include who made each change.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Specify either KEY or --prefix, not both.")
     fields = {"key": args.key, "prefix": args.prefix, "from": args.from_, "to": args.to, "reverse": args.reverse}
-    sheet = sheet_for(args, ("rev", "at", "term", "client", "event", "key", "value", "version"), "value")
+    columns = ("rev", "at", "term", "client", "event", "key", "value", "version")
+    sheet = None if args.output == "table" else sheet_for(args, columns, "value")
     if args.diff and (args.json or sheet):
         raise UsageError("--diff can't be combined with --json or --output.")
     # Scripts may rely on a list without gaps, so they get versions only if they ask.
@@ -187,8 +188,7 @@ def history(client: Client, args: argparse.Namespace) -> int:
     changes: list[dict[str, Any]] = []
     for page in pages:
         if sheet:
-            time_shown = _clock if args.output == "table" else int
-            sheet.show([{**change, "at": time_shown(change["at"])} for change in page["changes"]])
+            sheet.show(page["changes"])
         else:
             changes += page["changes"]
     oldest = page["oldest"]

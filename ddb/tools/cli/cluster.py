@@ -58,8 +58,8 @@ def status(client: Client, args: argparse.Namespace) -> int:
         first = cluster_status.leader_of(views) or (answered or views)[0]
         summary = {"ok": bool(answered) and not trouble, "members": _members_json(views), "warnings": warnings}
         say_json({**_member_json(first), **summary})
-    elif args.output:
-        _show_logs(args, views)
+    elif args.output == "csv":
+        _show_logs(views)
     elif answered:
         shown = [replace(view, address=safe_for(sys.stdout, view.address)) for view in views]  # it may be a path
         say_verbatim(runnable(sys.stdout, "\n".join(cluster_status.status_lines(shown, wants_colour(sys.stdout)))))
@@ -128,22 +128,18 @@ def _members_json(views: Sequence[View]) -> list[dict[str, Any]]:
     return [{"name": view.name, "id": view.id, **_member_json(view)} for view in views]
 
 
-def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:
-    """Print a row for each member, with the last, committed and applied index of its log."""
-    leader = cluster_status.leader_of(views)
+def _show_logs(views: Sequence[View]) -> None:
+    """Print a CSV row for each member, with the last, committed and applied index of its log."""
     rows = []
     for view in views:
         role = "unreachable" if view.error else "not asked"
         row: dict[str, Any] = {"name": view.name, "role": role, "address": view.address}
         if view.status is not None:
             row.update(view.status["log"], role=view.status["role"], term=view.status["term"])
-            if leader and leader.status:
-                row["lag"] = max(0, leader.status["log"]["commit"] - row["applied"])
         elif view.lacks_leader:
             row["role"] = "no leader"
         rows.append(row)
-    columns = ("name", "role", "term", "address", "last", "commit", "applied")
-    Sheet(args.output, (*columns, "lag") if args.output == "table" else columns, "name").show(rows)
+    Sheet("csv", ("name", "role", "term", "address", "last", "commit", "applied"), "name").show(rows)
 
 
 @command(examples=("ddb members",), formats=_TABLES)

@@ -269,7 +269,7 @@ def _keep_alive(client: Client, args: argparse.Namespace, id: int) -> int:
 def _show_leases(client: Client, args: argparse.Namespace) -> int:
     if args.json:
         say_pages(args, _list(client), "leases")
-    elif sheet := sheet_for(args, ("lease", "ttl", "keys", "remaining"), "lease"):
+    elif args.output != "table" and (sheet := sheet_for(args, ("lease", "ttl", "keys", "remaining"), "lease")):
         for page in _list(client):
             sheet.show(page["leases"])
     else:
