@@ -31,7 +31,7 @@ setup(
     ],
     python_requires=">=3.11",
     packages=find_packages(include=["ddb", "ddb.*"]),
-    package_data={"ddb": ["py.typed"], "ddb.client": ["*.pyi"], "ddb.web": ["*.html", "*.css", "*.js"]},
+    package_data={"ddb": ["py.typed"], "ddb.web": ["*.html", "*.css", "*.js"]},
     install_requires=[],
     entry_points={
         "console_scripts": [

@@ -14,6 +14,4 @@ It is written by hand in client/aio/. bin/blocking_client.py generates the block
 """
 
 from ddb.client.aio.api import *  # noqa: F403
-from ddb.client.aio.client import TIMEOUT_S as TIMEOUT_S
 from ddb.client.runtime.aio import Opening as Opening
-from ddb.client.transport.servers import State as State

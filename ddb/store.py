@@ -34,7 +34,7 @@ from ddb.protocol.messages import Configuration
 from ddb.state.expiry import has_ended, was_ttl_used
 from ddb.state.history import Extract, Record
 from ddb.state.system_records import SystemRecords
-from ddb.state.table import PROGRESS_ROWS, VALUE, Row, Rows
+from ddb.state.table import PROGRESS_ROWS, VALUE, Row
 from ddb.storage import checkpoint_writer, range_scan, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
@@ -526,8 +526,3 @@ class Store:
         # The replay and a worker both give up the global lock for each row that they read from SQLite. Side by side,
         # they take twice as long as one after the other.
         pause(REPLAY_PAUSE_FACTOR if self.is_replaying() else 1)
-
-    @property
-    def recent(self) -> Rows:
-        """The name under which earlier releases offered `changed.rows`."""
-        return self.changed.rows

@@ -66,8 +66,8 @@ def test_the_zipapp_uses_its_bytecode_on_the_same_python_and_its_sources_on_othe
 
 
 @pytest.mark.slow
-def test_the_client_can_be_imported_from_the_zipapp_by_its_public_or_full_module_path(tmp_path: Path) -> None:
-    code = "import ddb; from ddb.client.client import Client; assert Client is ddb.Client; print(ddb.__file__)"
+def test_the_client_can_be_imported_from_the_zipapp(tmp_path: Path) -> None:
+    code = "import ddb; from ddb.client import Client; assert Client is ddb.Client; print(ddb.__file__)"
     environment = {"PYTHONPATH": str(build(tmp_path))}
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.stdout.startswith(environment["PYTHONPATH"]), done.stderr

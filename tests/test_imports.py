@@ -62,7 +62,6 @@ def test_the_garbage_collector_is_on_again_after_the_imports() -> None:
     [
         ("import ddb; ddb.connect", "generated"),
         ("from ddb.client import connect", "generated"),
-        ("from ddb.client.client import Client", "generated"),
         ("import ddb.aio", "aio"),
     ],
 )

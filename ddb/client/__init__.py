@@ -23,9 +23,6 @@ that a tool that needs one module of the client does not pay for all.
 # ruff: noqa: F405
 
 import importlib
-import sys
-from importlib.machinery import ModuleSpec
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
@@ -65,44 +62,7 @@ else:
     }
     """Where to find the exported names that generated/api.py does not define."""
 
-    _ALIASES = {
-        f"ddb.client.{name}": f"ddb.client.generated.{name}"
-        for name in (
-            "api",
-            "barriers",
-            "client",
-            "leases",
-            "operations",
-            "queues",
-            "sessions",
-            "transactions",
-            "watch",
-        )
-    }
-    """Old module names, such as `ddb.client.watch`, and the modules that they stand for. Programs written for earlier
-    releases still import them."""
-    _ALIASES["ddb.client.recipes"] = "ddb.client.generated.locks"
-
-    class _AliasImporter:
-        """Makes each of `_ALIASES` a second name of the same module, so that no class exists twice."""
-
-        def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-            return ModuleSpec(name, self) if name in _ALIASES else None
-
-        def create_module(self, spec: ModuleSpec) -> ModuleType:
-            module = importlib.import_module(_ALIASES[spec.name])
-            spec.loader_state = module.__spec__
-            return module
-
-        def exec_module(self, module: ModuleType) -> None:
-            # The import system has overwritten the module's `__spec__` with the alias's. Restore the original.
-            module.__spec__ = module.__spec__.loader_state
-
-    sys.meta_path.append(_AliasImporter())
-
     def __getattr__(name: str) -> Any:
-        if f"ddb.client.{name}" in _ALIASES:
-            return importlib.import_module(f"ddb.client.{name}")
         # Load constants and classes on demand. Any other name is a submodule, which Python imports by itself after the
         # AttributeError.
         if name in __all__ or name[0].isupper():

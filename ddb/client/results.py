@@ -5,7 +5,7 @@ reply are ignored.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, Self, TypeVar
 
 from ddb.client.values import from_reply, from_wire
@@ -138,18 +138,6 @@ class Change(Event):
     term: int
     at_ms: int
     client: int | None = None
-
-
-def _unpickle(self: Any, values: list[Any]) -> None:
-    """Set the fields from a pickle. One that an earlier release has written may lack the keyword-only fields."""
-    is_old = len(values) < len(fields(self))
-    rest = iter(values)
-    for one in fields(self):
-        object.__setattr__(self, one.name, one.default if is_old and one.kw_only else next(rest))
-
-
-for _class in (Item, Event, Change, FailedItem):
-    _class.__setstate__ = _unpickle  # type: ignore[union-attr]  # before Python 3.11.4, `dataclass` replaces a method
 
 
 @dataclass(frozen=True, slots=True)

@@ -305,7 +305,6 @@ def in_another_thread(close: Callable[[], Any]) -> Any:
 
 
 CLOSINGS: dict[str, Callable[[Callable[[], Any]], Any]] = {
-    "without await": lambda close: (close(), asyncio.sleep(0))[1],
     "awaited": lambda close: close(),
     "as a task": lambda close: asyncio.create_task(close()),
     "with a time limit": lambda close: asyncio.wait_for(close(), 60),
@@ -315,7 +314,7 @@ CLOSINGS: dict[str, Callable[[Callable[[], Any]], Any]] = {
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("how", CLOSINGS)
-def test_an_asyncio_watch_or_lease_is_closed_with_and_without_await(server: FakeServer, how: str) -> None:
+def test_an_asyncio_watch_or_lease_is_closed_however_its_close_is_awaited(server: FakeServer, how: str) -> None:
     server.answer = lambda request: frames(
         WATCH_HEAD if request["op"] == "watch" else {"ok": True, "lease": 5, "ttl": 600}
     )
@@ -330,10 +329,8 @@ def test_an_asyncio_watch_or_lease_is_closed_with_and_without_await(server: Fake
             assert tasks() == {"ddb-watch", "ddb-on-change", "ddb-lease-5"}
             for thing in (watch, telling, lease, watch, lease):
                 await CLOSINGS[how](thing.close)
-            assert how == "without await" or not tasks()
+            assert not tasks()
             assert watch.closed and await waiting is None
-            while tasks():
-                await asyncio.sleep(0)
         assert "lease_revoke" not in server.ops, "a closed lease is left to run out"
 
     asyncio.run(asyncio.wait_for(work(), HANG_S), debug=True)  # which refuses calls from the wrong thread

@@ -110,7 +110,7 @@ class Once(Recipe):
         super().__init__(db, name)
         if seconds(ttl_s, "ttl_s") <= 0:  # say so now, and not only in the call that is due
             raise BadRequest("`ttl_s` must be greater than 0.")
-        self.lock = JobLock(db, name, 1, ttl_s, on_lost=on_lost)
+        self.lock = JobLock(db, name, ttl_s=ttl_s, on_lost=on_lost)
         self._every_s = periods.period(every_s)
         self._overdue_s = None if overdue_s is None else periods.period(overdue_s, "overdue_s")
         self._retry = retry

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from ddb.client.aio.outage_survey import survey
 from ddb.client.runtime import uwsgi
-from ddb.client.runtime.aio import Background, Closing, Monitor, close_with, current_request, resume_after_fork
+from ddb.client.runtime.aio import Background, Monitor, current_request, resume_after_fork, stop_all
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.availability import PROBE, is_outage
 from ddb.client.transport.routing import failover_s
@@ -69,9 +69,9 @@ class OutageMonitor:
                 if earlier is not None and not earlier.gone:
                     earlier.end()
 
-    def close(self) -> Closing:
+    async def close(self) -> None:
         """End the background task. The client has already cleared `resume_monitor`, so no call restarts the task."""
-        return close_with(lambda: None, self._background)
+        await stop_all(self._background)
 
     async def _run(self, background: Background) -> None:
         availability, cluster = self._availability, self._connections.cluster

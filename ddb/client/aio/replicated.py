@@ -175,8 +175,6 @@ class Replicated(Generic[S]):
             raise
         if is_watched:
             budget.spend(copy.size_bytes + len(text), self._kind.trial_s)
-        if not await self._follower.admit(text):
-            return None
         self._tried.add(name)
         key = self._log.new_key(tip.head, self._check(copy, after, is_watched))
         return tip.head, tip, Call(key, text), is_watched

@@ -6,7 +6,7 @@
     log/EPOCH/ID   a call that the snapshot does not cover; revisions give the order
     state          the snapshot
 
-An ID is random. From 5.2.0 on, it ends with a `Check`, which 5.1.0 ignores.
+An ID is random. It ends with a `Check`, unless 5.1.0 made the call.
 
 An *epoch* begins whenever a state is put in place of the old one: at creation, at a reset and at a migration.
 
@@ -14,8 +14,6 @@ Invariants:
 - A call is appended only if the head is still the one that its caller knows.
 - One transaction puts a call and counts it. One transaction stores a snapshot and deletes the calls that it covers. So
   the count tells a reader whether it has every call.
-- The head is marked as *typed* before any call or snapshot holds a type beyond JSON's. The mark locks out programs of
-  5.1.0, which would misread such values.
 """
 
 from __future__ import annotations
@@ -31,7 +29,6 @@ from ddb.client.aio.leases import Lease
 from ddb.client.recipe_keys import call_order, prefix_of
 from ddb.client.replicated.isolation import without_signals
 from ddb.client.replicated.local_copy import Copy, Snapshot
-from ddb.client.replicated.typed_json import is_typed
 from ddb.client.replicated.user_class import ReplicatedClass
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item
@@ -48,8 +45,7 @@ COVERED_MAX: Final = 9000
 """A new snapshot covers at most this many calls beyond the previous snapshot, because one transaction must delete the
 keys of them all."""
 TYPED: Final = "types that need ddb 5.2.0"
-"""If an object may hold types beyond JSON's, its `Head` lists this text as if it were an attribute of the class. A
-program of 5.1.0 finds no such attribute and raises WrongVersion, whose message then shows these words to the user."""
+"""Releases 5.2.0 to 5.9.0 may list this text among the attributes in a `Head`. It is no attribute, so ignore it."""
 RANDOM_DIGITS: Final = 24  # the last part of a call's key starts with this many random hex digits
 NO_CALL: Final = "0" * 12  # stands for the last call's id if a copy has applied none since its snapshot
 
@@ -66,20 +62,9 @@ class Head(NamedTuple):
     digest: str
 
     @property
-    def is_typed(self) -> bool:
-        """Whether the object may hold types that 5.1.0 can't read."""
-        return TYPED in self.attributes
-
-    @property
     def is_from_5_1(self) -> bool:
-        """Whether a program of 5.1.0 created this state. Later releases mark their epochs by longer names. A new field
-        in the head would not work, because 5.1.0 drops unknown fields when it rewrites a head."""
+        """Whether a program of 5.1.0 created this state. Later releases mark their epochs by longer names."""
         return len(self.epoch) <= 12
-
-    def admitting(self, text: str) -> Head:
-        """Return the `Head` that must be stored before the call or snapshot `text`: this one, with the mark TYPED added
-        if `text` holds types that 5.1.0 can't read."""
-        return self._replace(attributes=[*self.attributes, TYPED]) if is_typed(text) and not self.is_typed else self
 
 
 class End(NamedTuple):
@@ -237,10 +222,6 @@ class CallLog:
         digits = f"{check.calls:012x}{check.last}{check.before[:12]}{check.after[:12]}"
         return self._calls_prefix(head.epoch) + os.urandom(RANDOM_DIGITS // 2).hex() + digits
 
-    async def replace_head(self, tip: Tip, head: Head) -> None:
-        """Store `head` as the object's `Head`, unless another program has changed it since `tip` was read."""
-        await self._write([self._has_head(tip)], [requests.put(self._head_key, head._asdict())])
-
     async def append(self, tip: Tip, call: Call) -> tuple[int, End] | None:
         """Append `call`, exactly once. Returns the revision of the call before it, and the new end of the log. Returns
         None, and does nothing, if the object's `Head` has changed since `tip`, or a migration has paused the
@@ -318,10 +299,7 @@ class CallLog:
         return await self._db.call_once(request, timeout_s=self.timeout_s)
 
     def _puts(self, head: Head, snapshot: Snapshot) -> list[dict[str, Any]]:
-        return [
-            requests.put(self._head_key, head.admitting(snapshot.text)._asdict()),
-            requests.put(self._state_key, snapshot.text),
-        ]
+        return [requests.put(self._head_key, head._asdict()), requests.put(self._state_key, snapshot.text)]
 
     def _has_head(self, tip: Tip) -> Condition:
         return {"key": self._head_key, "rev": tip.head_rev}

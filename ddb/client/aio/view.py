@@ -24,7 +24,7 @@ from ddb.client.aio.core import Core
 from ddb.client.aio.view_follower import Follower
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Consistency
-from ddb.client.runtime.aio import Closing, current_request, resume_after_fork, this_task
+from ddb.client.runtime.aio import current_request, resume_after_fork, this_task
 from ddb.client.runtime.uwsgi import ADVICE
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest
@@ -222,9 +222,9 @@ class View(Mapping[str, Any]):
                 )
         return False
 
-    def close(self) -> Closing:
+    async def close(self) -> None:
         """Close the view and wake any waiting tasks. Safe to call more than once."""
-        return self._follower.close()
+        await self._follower.close()
 
     async def __aenter__(self) -> View:
         return self

@@ -23,7 +23,7 @@ from ddb import wire
 from ddb.client import requests, results
 from ddb.client.aio.watch import Feed
 from ddb.client.results import Columns, Event
-from ddb.client.runtime.aio import Background, Closing, Monitor, can_start_background, close_with
+from ddb.client.runtime.aio import Background, Monitor, can_start_background, stop_all
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.routing import failover_s
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countdown
@@ -206,20 +206,18 @@ class Follower:
             with feed.state.lock:
                 feed.state.notify()
 
-    def close(self) -> Closing:
+    async def close(self) -> None:
         """End the background task and its watch, and wake those who wait."""
         background = self._background
         if background is not None and background.gone:
             background = self._feed = None  # they belong to the parent process, or to a closed event loop
         feed = self._feed
-        return close_with(self._end, background, None if feed is None else feed.background)
-
-    def _end(self) -> None:
         with self.state.lock:
             self.closed = True
             self.check_at = -math.inf
             self.state.notify()
         self.hurry()
+        await stop_all(background, None if feed is None else feed.background)
 
     # ---------------------------------------------------------------- loading
 

@@ -27,14 +27,12 @@ from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
 from ddb.client.generated.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
-from ddb.client.requests import Consistency, next_page
+from ddb.client.requests import Consistency
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import ClusterView, new_cluster_view
 from ddb.client.transport.timeouts import SECONDS_MAX, seconds
 from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
-
-__all__ = ["TIMEOUT_S", "Client", "connect", "next_page"]
 
 T = TypeVar("T")
 
@@ -222,7 +220,7 @@ class Client(Core):
         ...     db.put("page", 1, if_=lock.guard).applied
         True
         """
-        return Lock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return Lock(self, name, ttl_s=ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def read_lock(
         self,
@@ -239,7 +237,7 @@ class Client(Core):
         ...     db.write_lock("ledger").acquire(wait_s=0)
         False
         """
-        return ReadLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return ReadLock(self, name, ttl_s=ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def write_lock(
         self,
@@ -256,7 +254,7 @@ class Client(Core):
         ...     db.read_lock("ledger").acquire(wait_s=0)
         False
         """
-        return WriteLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return WriteLock(self, name, ttl_s=ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def semaphore(
         self,
@@ -275,7 +273,7 @@ class Client(Core):
         ...     db.semaphore("licences", 2).acquire(wait_s=0)
         False
         """
-        return Semaphore(self, name, limit, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return Semaphore(self, name, limit=limit, ttl_s=ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def election(
         self,
@@ -292,7 +290,7 @@ class Client(Core):
         ...     election.leader().value
         'Ada'
         """
-        return Election(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return Election(self, name, ttl_s=ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def party(
         self, name: str, ttl_s: float = 10.0, *, value: Any = None, on_lost: Callable[[], object] | None = None
@@ -303,7 +301,7 @@ class Client(Core):
         ...     party.members(), party.share(["a", "b"])
         (['Ada'], ['a', 'b'])
         """
-        return Party(self, name, MEMBERS_MAX, ttl_s, value=value, on_lost=on_lost)
+        return Party(self, name, limit=MEMBERS_MAX, ttl_s=ttl_s, value=value, on_lost=on_lost)
 
     def barrier(self, name: str, ttl_s: float | None = None) -> Barrier:
         """Return a `Barrier`, which blocks waiters while it is held.

@@ -30,13 +30,11 @@ from ddb.client.retrying import may_pass
 from ddb.client.runtime.threads import (
     INTERRUPTS,
     Background,
-    Closing,
-    Ending,
     Monitor,
     Starter,
-    close_with,
     interrupt_safe_exit,
     run_callback,
+    stop_all,
 )
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
@@ -54,7 +52,7 @@ ENDED: Final = "This lease has been closed or lost. Create a new one."
 class Closable(Protocol):
     """A lease or a watch: it has a thread that must end with the client."""
 
-    def close(self) -> Closing:
+    def close(self) -> None:
         """End its background thread. The client calls this when it closes."""
 
 
@@ -287,13 +285,14 @@ class Lease:
                 raise BadRequest(ENDED)
         return self
 
-    def close(self) -> Closing:
+    def close(self) -> None:
         """Stop renewing the lease and let it expire. Safe to call more than once."""
-        return close_with(lambda: self._db._kept.discard(self), self._background)
+        self._db._kept.discard(self)
+        stop_all(self._background)
 
-    def give_back(self, timeout_s: float | None = None) -> Ending:
+    def give_back(self, timeout_s: float | None = None) -> None:
         """Like `revoke`, but never raises. In an outage, the client keeps trying until it is closed."""
-        return Ending(self._give_back(timeout_s).wait)
+        self._give_back(timeout_s).wait()
 
     def _give_back(self, timeout_s: float | None = None) -> Background:
         """End the lease in a background thread, which continues if the caller is interrupted."""

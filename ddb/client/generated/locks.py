@@ -29,7 +29,7 @@ import hashlib
 import itertools
 import logging
 from collections.abc import Iterator, Callable, Iterable
-from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
+from typing import Any, ClassVar, Final, Self, TypeVar
 
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
@@ -65,14 +65,6 @@ _log = logging.getLogger("ddb.client")
 SHORT_LINE: Final = 100
 
 
-class Options(TypedDict, total=False):
-    """The options of a lock. `Client.lock` explains them."""
-
-    wait_s: float | None
-    value: Any
-    on_lost: Callable[[], object] | None
-
-
 @explains_keywords
 class Semaphore(Holdable):
     """A fair lock with up to `limit` concurrent holders, returned by `Client.semaphore`."""
@@ -86,9 +78,9 @@ class Semaphore(Holdable):
         self,
         db: Core,
         name: str,
-        limit: int,
-        ttl_s: float = 10.0,
         *,
+        limit: int = 1,
+        ttl_s: float = 10.0,
         wait_s: float | None = None,
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
@@ -328,13 +320,6 @@ class Lock(Semaphore):
 
     kind = "lock"
     _stores_limit = False
-
-    def __init__(self, db: Core, name: str, limit: int = 1, ttl_s: float = 10.0, **options: Unpack[Options]) -> None:
-        if limit != 1:  # in 4.0.0 this argument was `ttl_s`, so `Lock(db, "a", 30)` must not admit 30 holders
-            raise BadRequest(
-                f"A lock can have only one holder, not {limit}. To set its TTL, pass `ttl_s` as a keyword."
-            )
-        super().__init__(db, name, limit, ttl_s, **options)
 
 
 class WriteLock(Lock):

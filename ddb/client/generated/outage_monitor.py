@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from ddb.client.generated.outage_survey import survey
 from ddb.client.runtime import uwsgi
-from ddb.client.runtime.threads import Background, Closing, Monitor, close_with, current_request, resume_after_fork
+from ddb.client.runtime.threads import Background, Monitor, current_request, resume_after_fork, stop_all
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.availability import PROBE, is_outage
 from ddb.client.transport.routing import failover_s
@@ -72,9 +72,9 @@ class OutageMonitor:
                 if earlier is not None and not earlier.gone:
                     earlier.end()
 
-    def close(self) -> Closing:
+    def close(self) -> None:
         """End the background thread. The client has already cleared `resume_monitor`, so no call restarts the thread."""
-        return close_with(lambda: None, self._background)
+        stop_all(self._background)
 
     def _run(self, background: Background) -> None:
         availability, cluster = self._availability, self._connections.cluster

@@ -189,28 +189,15 @@ class Follower(Generic[S]):
                 f"migrations=[ddb.Migration({migration})]. To discard the state, `reset` the object."
             )
 
-    def admit(self, text: str) -> bool:
-        """Return whether the call `text` may be appended now. If it holds types that 5.1.0 can't read, the
-        object's `Head` must be marked as typed, which locks that release out. If the mark is missing, add it and return
-        False, so that the caller starts again."""
-        head = self.tip.head
-        if head is None or (typed := head.admitting(text)) is head:
-            return True
-        self._set_up(self.tip, typed)
-        return False
-
-    def _set_up(self, tip: Tip, typed: Head | None = None) -> None:
-        """Create the object of `tip`, replace its `Head` by `typed`, or migrate it, unless another program is
-        faster."""
+    def _set_up(self, tip: Tip) -> None:
+        """Create the object of `tip` or migrate it, unless another program is faster."""
         try:
-            if typed is not None:
-                self._log.replace_head(tip, typed)
-            elif tip.head is None:
+            if tip.head is None:
                 self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), tip)
             else:
                 self._migrate(tip.head, tip)
         except Forbidden as error:
-            if tip.head is None or typed is not None:
+            if tip.head is None:
                 raise
             raise Forbidden(
                 f"The object {self._log.name!r} still has version {tip.head.version}. To migrate it, a user with "

@@ -27,7 +27,7 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.view_follower import Follower
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Consistency
-from ddb.client.runtime.threads import Closing, current_request, resume_after_fork, this_task
+from ddb.client.runtime.threads import current_request, resume_after_fork, this_task
 from ddb.client.runtime.uwsgi import ADVICE
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest
@@ -225,9 +225,9 @@ class View(Mapping[str, Any]):
                 )
         return False
 
-    def close(self) -> Closing:
+    def close(self) -> None:
         """Close the view and wake any waiting threads. Safe to call more than once."""
-        return self._follower.close()
+        self._follower.close()
 
     def __enter__(self) -> View:
         return self

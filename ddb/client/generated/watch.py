@@ -31,7 +31,7 @@ from ddb import wire
 from ddb.client import results
 from ddb.client.keywords import explains_keywords
 from ddb.client.results import Event
-from ddb.client.runtime.threads import INTERRUPTS, Background, Closing, Monitor, close_with, run_callback
+from ddb.client.runtime.threads import INTERRUPTS, Background, Monitor, run_callback, stop_all
 from ddb.client.transport.connections import Connections, Stream
 from ddb.client.transport.routing import servers_for_watch, unverified_timeout_s
 from ddb.client.transport.steps import CLOSED, Failed, decoded, error_of
@@ -150,9 +150,10 @@ class Watch:
             raise feed.error
         return event
 
-    def close(self) -> Closing:
+    def close(self) -> None:
         """Close the watch and wake any waiting threads. Safe to call more than once."""
-        return close_with(self._feed.end, self._feed.background, self._callbacks)
+        self._feed.end()
+        stop_all(self._feed.background, self._callbacks)
 
     def __enter__(self) -> Watch:
         return self

@@ -14,7 +14,7 @@ import itertools
 import logging
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
-from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 from ddb.client.runtime.owner import Owner
 from ddb.errors import BadRequest
@@ -205,58 +205,12 @@ class Starter:
         """Do nothing, because no work was postponed."""
 
 
-class Ending(Coroutine[Any, Any, None]):
-    """An optional awaitable, returned by calls such as `watch.close()` that take effect at once.
-
-    A program may await it, to wait until the background tasks have ended. It may also ignore it. Python would warn
-    about an ordinary coroutine that is never awaited, so the real one is created only on first use.
-    """
-
-    def __init__(self, wait: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self.wait = wait
-
-    @functools.cached_property
-    def _waiting(self) -> Coroutine[Any, Any, None]:
-        return self.wait()
-
-    def __await__(self) -> Generator[Any, None, None]:
-        return self._waiting.__await__()
-
-    def send(self, value: Any) -> Any:
-        return self._waiting.send(value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._waiting.throw(*error)
-
-    def close(self) -> None:
-        self._waiting.close()
-
-
-Closing: TypeAlias = Ending
-"""The return type of `close` methods. In the blocking client it is None."""
-
-
-def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Closing:
-    """Call `end`, and cancel the `backgrounds`. Await the result to wait until they have ended."""
-    begun = [background for background in backgrounds if background is not None and not background.gone]
-
-    def end_all() -> None:
-        end()
-        for background in begun:
-            background.end()
-
-    async def wait() -> None:
-        for background in begun:
-            await background.stop()
-
-    loop = begun[0]._loop if begun else None
-    if loop is not None and loop.is_running() and loop is not _running_loop():
-        # The caller is in another thread, as in `asyncio.run_coroutine_threadsafe(watch.close(), loop)`. Only the
-        # loop's own thread may cancel its tasks.
-        loop.call_soon_threadsafe(end_all)
-    else:
-        end_all()
-    return Ending(wait)
+async def stop_all(*backgrounds: Background | None) -> None:
+    """Cancel the `backgrounds`, and wait until they have ended. All are cancelled even if that wait is interrupted."""
+    for background in filter(None, backgrounds):
+        background.end()
+    for background in filter(None, backgrounds):
+        await background.stop()
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

@@ -23,7 +23,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from ddb.client.runtime import uwsgi
 from ddb.client.runtime.imported import imported
@@ -434,24 +434,10 @@ class Starter:
             self._due_at.clear()
 
 
-class Ending:
-    """The counterpart of the asyncio client's optional awaitable. A thread can't await, so the constructor waits."""
-
-    def __init__(self, wait: Callable[[], None]) -> None:
-        self.wait = wait
-        wait()
-
-
-Closing: TypeAlias = None
-"""The return type of `close` methods. In the asyncio client it is an optional awaitable."""
-
-
-def close_with(end: Callable[[], None], *backgrounds: Background | None) -> Closing:
-    """Call `end`, end the `backgrounds`, and wait until they have ended."""
-    end()
-    for background in backgrounds:
-        if background is not None:
-            background.stop()
+def stop_all(*backgrounds: Background | None) -> None:
+    """End the `backgrounds`, and wait until they have ended."""
+    for background in filter(None, backgrounds):
+        background.stop()
 
 
 class Subscripts:
