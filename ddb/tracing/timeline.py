@@ -18,6 +18,7 @@ from math import inf
 from typing import Any, Final
 
 from ddb.tracing.events import EVENTS_MAX, Event
+from ddb.util.durations import duration
 from ddb.util.plural import listed
 
 OUTAGE_S: Final = 3.0  # a shorter gap is just an election
@@ -131,7 +132,7 @@ def _gap_between(old: list[Event], new: list[Event]) -> Entry:
     until = (victory or new[0]).at
     skips_a_leader = victory is not None and victory.log_term > old[0].term  # one that nobody remembers
     at = min((own if own and not skips_a_leader else old[-1]).at, until)
-    length = duration(until - at)
+    length = _length(until - at)
     if until - at < OUTAGE_S:
         return Entry(at, until, "election", _elected(new[0]), [*_cause(losses), f"There was no leader for {length}."])
     if not victory and not _is_majority([one for one in new if one.at < until + TOGETHER_S]):
@@ -163,7 +164,7 @@ def _first_gap(new: list[Event], events: Sequence[Event], offset_ms: float) -> E
         return Entry(victory.at, victory.at, "election", _elected(victory))
     details = ["No member remembers when or why they stopped, so check the nodes' logs."]
     if victory.log_ms and (idle_s := start.at - (victory.log_ms - offset_ms) / 1000) > 0:
-        details.append(f"The last write was {duration(idle_s)} before {start.name} started.")
+        details.append(f"The last write was {_length(idle_s)} before {start.name} started.")
     return Entry(
         start.at, victory.at, "outage", "All members were down before this time", details, is_start_known=False
     )
@@ -239,7 +240,7 @@ def _absorb(gap: Entry, absences: list[Absence], members: Collection[str]) -> li
             if gap.kind != "outage" or not overlaps or absence.events[0].member not in members:
                 continue
         if began_earlier:
-            gap.details.insert(0, f"{absence.name} had already been unavailable for {duration(gap.at - absence.at)}.")
+            gap.details.insert(0, f"{absence.name} had already been unavailable for {_length(gap.at - absence.at)}.")
         if absence.how and f"The leader, {absence.name}, {absence.how}." not in gap.details:
             names.setdefault(absence.how, set()).add(absence.name)
     for how, who in names.items():
@@ -263,7 +264,7 @@ def _ongoing(absence: Absence, own_id: str, members: Collection[str], now: float
     details = []
     if clue := _first(reversed(absence.events), "no_majority"):
         details = [f"It gets no response from {clue.detail}. Either the cluster is down, or {name} is cut off."]
-    text = f"{name} has had no leader for {duration(now - absence.at)}"
+    text = f"{name} has had no leader for {_length(now - absence.at)}"
     return Entry(absence.at, inf, "absence", text, details, is_leaderless=True)
 
 
@@ -271,7 +272,7 @@ def _finished(absence: Absence) -> Entry | None:
     if absence.until - absence.at < OUTAGE_S and not absence.has("started", "stopping"):
         return None
     name, how, first = absence.name, absence.how, absence.events[0]
-    length = ("" if absence.is_start_known else "at least ") + duration(absence.until - absence.at)
+    length = ("" if absence.is_start_known else "at least ") + _length(absence.until - absence.at)
     details = [f"It {how}."] if how else []
     if how == _PAUSED and first.voters == 1:  # the only voter keeps its term, so there is no gap
         text = f"The only voter, {name}, {how} for {length}"
@@ -321,14 +322,6 @@ def _names(events: Iterable[Event]) -> str:
     return listed({event.name for event in events})
 
 
-def duration(seconds: float) -> str:
-    """Such as "0.8 s", "36 s", "5 min 2 s" or "3 d 4 h"."""
-    if seconds < OUTAGE_S:
-        return f"{max(seconds, 0.1):.1f} s"
-    parts: list[str] = []
-    rest = round(seconds)
-    for unit, unit_s in (("d", 86400), ("h", 3600), ("min", 60), ("s", 1)):
-        count, rest = divmod(rest, unit_s)
-        if count or parts:
-            parts.append(f"{count} {unit}" if count else "")
-    return " ".join(parts[:2]).strip()
+def _length(seconds: float) -> str:
+    """An election may take a fraction of a second, which doesn't matter in an outage."""
+    return duration(round(max(seconds, 0.1), 1 if seconds < OUTAGE_S else 0), is_prose=True)

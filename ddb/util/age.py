@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
-_UNITS_S: Final = {"d": 86400, "h": 3600, "m": 60, "s": 1}
-_ONE_UNIT_FROM: Final = 50  # "50m" is right within 2 %, but "2m" may be a third too low
+from ddb.util.durations import duration
 
 
 class Age(NamedTuple):
@@ -33,12 +31,7 @@ class Age(NamedTuple):
     def __str__(self) -> str:
         if self.seconds is None:
             return "?"
-        bound, whole_s = "" if self.is_exact else ">", round(self.seconds)
-        for (unit, unit_s), (small, small_s) in pairwise(_UNITS_S.items()):
-            count, rest = whole_s // unit_s, whole_s % unit_s // small_s
-            if count >= 2:
-                return f"{bound}{count}{unit}" + (f"{rest}{small}" if rest and count < _ONE_UNIT_FROM else "")
-        return f"{bound}{whole_s}s"
+        return ("" if self.is_exact else ">") + duration(round(self.seconds))
 
 
 ABSENT: Final = Age(None, True)

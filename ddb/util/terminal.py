@@ -1,15 +1,10 @@
-"""Output for a terminal: aligned columns, colours, and text that can't command it."""
+"""Output for a terminal: colours, and text that can't command it."""
 
 from __future__ import annotations
 
 import os
 import re
-import unicodedata
-from collections.abc import Sequence
 from typing import Final, TextIO
-
-# A column is padded to at most this width, so that one very wide cell does not push the other rows off the screen.
-CELL_COLUMNS_MAX: Final = 60
 
 # Matches a control character, or one that ends a line or reorders it. `str.isprintable` would also reject parts of
 # ordinary text, such as the joiners in emoji. The pattern is compiled on first use, because few commands need it.
@@ -21,9 +16,6 @@ AWAITED: Final = {"awaited": True}  # scripts wait for this line, so no log leve
 
 _DIM: Final = "\x1b[2m"
 _PLAIN: Final = "\x1b[0m"
-_ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
-# Matches a cell that is aligned to the right: a number like 1,024.5, or the dash that stands for a missing value.
-_NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")
 
 
 def plainly(sentence: str) -> dict[str, str]:
@@ -61,20 +53,6 @@ def safe_command(stream: TextIO, text: str) -> str:
     return re.sub(f"{CONTROL}+", quoted, text) if stream.isatty() else text
 
 
-def aligned(rows: Sequence[Sequence[str]], heading: bool = False, colour: bool = False) -> list[str]:
-    """Format `rows` as lines with aligned columns. Columns of numbers are aligned to the right. With `heading`, the
-    first row holds the titles."""
-    lines = [""] * len(rows)
-    for column in zip(*rows, strict=True):
-        width = min(max(map(width_of, column)), CELL_COLUMNS_MAX)
-        to_right = all(_NUMBER.fullmatch(_ESCAPES.sub("", cell)) for cell in column[heading:])
-        for n, cell in enumerate(column):
-            blank = " " * (width - width_of(cell))
-            lines[n] += (blank + cell if to_right else cell + blank) + "  "
-    lines = [line.rstrip() for line in lines]
-    return [dimmed(lines[0], colour), *lines[1:]] if heading else lines
-
-
 def paint(text: str, style: str, colour: bool) -> str:
     """Wrap `text` in the terminal escape sequence `style`, if `colour` is true."""
     return f"{style}{text}{_PLAIN}" if colour and style else text
@@ -88,11 +66,3 @@ def dimmed(text: str, colour: bool) -> str:
 def wants_colour(stream: TextIO) -> bool:
     """Whether `stream` is a terminal, and NO_COLOR is not set (no-color.org)."""
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-
-
-def width_of(cell: str) -> int:
-    """The width on a terminal. East Asian wide characters take two columns, and combining ones none."""
-    text = _ESCAPES.sub("", cell)
-    if text.isascii():
-        return len(text)
-    return sum(0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF") for c in text)

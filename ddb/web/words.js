@@ -130,7 +130,7 @@ export function quantity(value, units) {
 
 export const UNITS_S = Object.entries({ d: 86400, h: 3600, min: 60 });
 const ONE_UNIT_FROM = 50;
-/** Like `Age` in util/age.py, this adds a second unit where one would be too coarse. */
+/** Add a second unit where one would be too coarse. */
 export function duration(seconds) {
   const [units, wholeS] = [[...UNITS_S, ["s", 1]], Math.round(Math.max(0, seconds))];
   const first = UNITS_S.findIndex(([, unitS]) => wholeS >= 2 * unitS);

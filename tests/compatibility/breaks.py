@@ -21,6 +21,5 @@ BREAKS = [
     Break('ddb.Lock(db, "a", 1, 30)', 'db.lock("a", 30)'),
     Break("--allow ddb/queue/mail/item/:rw", "--allow ddb/queue/mail/:rw"),
     Break("ddb status -o table", "ddb status -o csv"),
-    Break("ddb queue -o csv", "ddb queue --json"),
     Break("ddb sim --faults mute", "ddb sim --faults one-way"),
 ]

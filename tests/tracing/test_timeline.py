@@ -353,4 +353,4 @@ def test_reported_outages_match_the_actual_outages_under_random_faults(watch, se
     ("seconds", "text"), [(0, "0.1 s"), (36.4, "36 s"), (59.6, "1 min"), (3605, "1 h"), (90_100, "1 d 1 h")]
 )
 def test_a_duration_is_formatted_with_at_most_two_units(seconds, text):
-    assert timeline.duration(seconds) == text
+    assert timeline._length(seconds) == text

@@ -17,7 +17,8 @@ from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
 from ddb.protocol.phrases import MAY_HAVE_MOVED, NO_SERVER, REFUSED_BY_REGISTRY, WAITS_TO_JOIN
 from ddb.tools.admin import links
 from ddb.util.plural import plural
-from ddb.util.terminal import aligned, paint
+from ddb.util.table import Table
+from ddb.util.terminal import paint
 
 LAG_MAX_S: Final = 5.0  # a follower that lags more than this is no evidence that its leader works
 TIMEOUT_S: Final = 1.0
@@ -365,7 +366,7 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
     committed = leader.status["log"]["commit"] if leader and leader.status else None
     known = {m["address"]: m["role"] for view in views for m in (view.status or {}).get("members") or ()}
     known.update({v.status["leader"]["address"]: "leader" for v in views if v.status and v.status.get("leader")})
-    rows = [["NAME", "ROLE", "TERM", "ADDRESS", "VERSION", "REVISION", "LAG"]]
+    rows = []
     stalled = {m["name"] for view in views for m in (view.status or {}).get("members") or () if m.get("stalled")}
     for view in views:
         if view.lacks_leader:
@@ -386,7 +387,7 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
         role = (moving or _role(view, leader, colour)) + disk
         version = str(view.status.get("version", "-"))
         rows.append([view.name, role, str(view.status.get("term", "-")), view.address, version, str(applied), lag])
-    lines = aligned(rows, heading=True, colour=colour)
+    lines = Table(["NAME", "ROLE", "TERM", "ADDRESS", "VERSION", "REVISION", "LAG"], colour).lines(rows)
     failures = survives(leader)
     if failures is not None:
         lines.append(paint(f"The cluster {outlook(failures)}.", "" if failures else _RED, colour))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from ddb.client import periods
 from ddb.client.generated.client import Client
@@ -13,8 +13,7 @@ from ddb.client.generated.once import Once, read_state, read_time
 from ddb.client.recipe_keys import RECORD
 from ddb.errors import BadRequest
 from ddb.tools.admin.recipes import ask, prefixes
-
-_UNITS_S: Final = {"d": 86400, "h": 3600, "m": 60}
+from ddb.util.durations import duration
 
 
 class Job(NamedTuple):
@@ -85,16 +84,10 @@ def _advice(job: Job, ddb: str) -> str:
     once = f"ddb once {shlex.quote(job.name)}"
     if last["result"] == "running":  # a forced run would wait for this one, and then repeat its work
         return f"{said} View its history with `{once}`."
-    force = f"{ddb} once {shlex.quote(job.name)} --every {period_text(job.every_s)} --force -- COMMAND"
+    force = f"{ddb} once {shlex.quote(job.name)} --every {duration(job.every_s, units_max=4)} --force -- COMMAND"
     return f"{said} View its history with `{once}`, or run it now with `{force}`."
 
 
 def moment(at: float) -> str:
     """Format a moment as ISO 8601, in this machine's time zone."""
     return time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(at))
-
-
-def period_text(every_s: float) -> str:
-    """Format a period as --every takes it."""
-    unit, unit_s = next(((unit, unit_s) for unit, unit_s in _UNITS_S.items() if every_s % unit_s == 0), ("s", 1))
-    return f"{every_s / unit_s:.13g}{unit}"

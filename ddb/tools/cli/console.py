@@ -28,7 +28,8 @@ import ddb.util.text
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.util.paths import expanded
-from ddb.util.terminal import aligned, escaped, runnable, safe_for, wants_colour
+from ddb.util.table import Table
+from ddb.util.terminal import escaped, runnable, safe_for, wants_colour
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -208,7 +209,7 @@ def show(args: argparse.Namespace, reply: dict[str, Any], plain: object) -> int:
 def show_rows(rows: Sequence[Sequence[str]]) -> None:
     """Print `rows` in aligned columns on a terminal, and separated by tabs if the output is a pipe or a file."""
     if sys.stdout.isatty() and rows:
-        say_verbatim("\n".join(aligned([[escaped(cell) for cell in row] for row in rows])))
+        say_verbatim("\n".join(Table().lines([[escaped(cell) for cell in row] for row in rows])))
     else:
         for row in rows:
             say_verbatim("\t".join(row))
@@ -218,7 +219,7 @@ def show_table(heading: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     """Print `rows` in aligned columns under `heading`. Cells of more than CELL_MAX characters are shortened."""
     texts = [[safe_for(sys.stdout, str(cell)) for cell in row] for row in rows]
     cells = [[text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…" for text in row] for row in texts]
-    say_verbatim("\n".join(aligned([heading, *cells], heading=True, colour=wants_colour(sys.stdout))))
+    say_verbatim("\n".join(Table(heading, wants_colour(sys.stdout)).lines(cells)))
 
 
 def one_line(value: Any) -> str:

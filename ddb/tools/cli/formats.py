@@ -22,8 +22,9 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.values import from_wire
 from ddb.tools.cli.console import OK, one_line, printable_json, say, say_verbatim, show, write
-from ddb.util.ranges import UNITS_S
-from ddb.util.terminal import CELL_COLUMNS_MAX, dimmed, escaped, wants_colour, width_of
+from ddb.util.durations import duration
+from ddb.util.table import Table
+from ddb.util.terminal import escaped, wants_colour
 
 VARIABLE_BYTES_MAX: Final = 100_000
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
@@ -43,7 +44,7 @@ class Sheet:
         self._form = form
         self._columns = columns
         self._raw = raw
-        self._widths = {name: len(name) for name in columns}
+        self._table = Table([name.upper() for name in columns], wants_colour(sys.stdout))
         self._has_heading = False
 
     def show(self, rows: Sequence[Row]) -> None:
@@ -59,30 +60,21 @@ class Sheet:
         self._has_heading = True
 
     def _show_table(self, rows: Sequence[Row]) -> None:
-        lines = [{name: self._cell(name, row[name]) if name in row else "-" for name in self._columns} for row in rows]
-        for line in lines:
-            for name, cell in line.items():
-                self._widths[name] = max(self._widths[name], min(width_of(cell), CELL_COLUMNS_MAX))
-        numeric = {name for name in self._columns if all(type(row.get(name, 0)) in (int, float) for row in rows)}
+        lines = self._table.lines([[self._cell(name, row) for name in self._columns] for row in rows])
         if not self._has_heading:
-            heading = self._aligned({name: name.upper() for name in self._columns}, numeric)
-            say_verbatim(dimmed(heading, wants_colour(sys.stdout)))
+            say_verbatim(lines.pop(0))
         for row, line in zip(rows, lines, strict=True):
             # This is no column, because the first key that expires may come long after the heading.
             note = time_left(row) if self._is_for_person and "key" in row and "event" not in row else ""
-            say(f"{self._aligned(line, numeric)}  {note}".rstrip())
+            say(f"{line}  {note}".rstrip())
 
-    def _cell(self, column: str, value: Any) -> str:
+    def _cell(self, column: str, row: Row) -> str:
+        if column not in row:
+            return "-"
+        value = row[column]
         if self._is_for_person and column in self._stored:
             return one_line(value)
         return value if isinstance(value, str) and value.isprintable() else printable_json(value)
-
-    def _aligned(self, line: Mapping[str, str], to_right: set[str]) -> str:
-        cells = []
-        for name, cell in line.items():
-            blank = " " * (self._widths[name] - width_of(cell))
-            cells.append(blank + cell if name in to_right else cell + blank)
-        return "  ".join(cells).rstrip()
 
     def _show_csv(self, rows: Sequence[Row]) -> None:
         writer = csv.writer(sys.stdout)  # its default dialect is RFC 4180
@@ -101,15 +93,8 @@ def sheet_for(args: argparse.Namespace, columns: Sequence[str], raw: str) -> She
 
 
 def time_left(item: Row) -> str:
-    """A note such as "(expires in 4m 59s)", or "" if the key has no `ttl`."""
-    if "ttl" not in item:
-        return ""
-    rest, parts = math.ceil(item["ttl"]), []
-    for unit in "dhms":
-        count, rest = divmod(rest, UNITS_S[unit])
-        if count:
-            parts.append(f"{count}{unit}")
-    return f"(expires in {' '.join(parts[:2])})"
+    """A note such as "(expires in 4m59s)", or "" if the key has no `ttl`."""
+    return f"(expires in {duration(math.ceil(item['ttl']))})" if "ttl" in item else ""
 
 
 def show_row(args: argparse.Namespace, reply: dict[str, Any], plain: object, raw: str, **row: Any) -> int:

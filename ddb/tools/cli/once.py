@@ -21,12 +21,13 @@ from ddb.client.generated.once import Once, State, read_state, read_time
 from ddb.client.job_endings import ENDING
 from ddb.client.recipe_keys import prefix_of
 from ddb.errors import LockLost
-from ddb.tools.admin.job_summary import moment, period_text, summaries, summary
+from ddb.tools.admin.job_summary import moment, summaries, summary
 from ddb.tools.cli.arguments import Argument, command, duration, utf8
 from ddb.tools.cli.console import CONDITION_NOT_MET, OK, WHO_STOPS, NotFound, UsageError, complain, one_line, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet
 from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.tools.local.interrupts import Interrupts
+from ddb.util import durations
 from ddb.util.ranges import seconds
 
 TTL_S: Final = 10.0
@@ -194,7 +195,7 @@ def _list(client: Client, args: argparse.Namespace) -> int:
         rows = [
             {
                 "name": job.name,
-                "every": period_text(job.every_s),
+                "every": durations.duration(job.every_s, units_max=4),
                 "overdue": "yes" if job.overdue else "no",
                 **_row(job.runs[-1]),
             }
