@@ -56,7 +56,7 @@ class Hold:
     @property
     def is_kept(self) -> bool:
         """Whether it will last until it is released. After `lease.close()`, it expires by itself."""
-        return not self.lost and (self.lease is None or self.lease in self.lease._db._kept)
+        return not self.lost and (self.lease is None or self.lease._is_kept)
 
 
 def _is_true_of(holder: object, facts: weakref.WeakKeyDictionary[object, bool]) -> bool:
@@ -235,19 +235,19 @@ class Holdable(Recipe):
         if hold is not None and lease is None:
             try:
                 if not hold.owner.is_inherited:
-                    self._db._begin_risk(hold)
+                    self._support.begin_risk(hold)
                     await self._db.delete(hold.key, repeat=True)
             except BaseException:
                 self._drop(hold.key)
                 raise
             finally:
-                self._db._end_risk(hold)
+                self._support.end_risk(hold)
                 self._forget(hold)
 
     def _drop(self, key: str) -> Background:
         """Delete `key` in the background, and keep trying. It has no lease, so it would otherwise stay for ever."""
         risk = f"{self.kind} {self.name!r} may stay held until it is cleared"
-        return self._db._undo([requests.delete(key)], risk)
+        return self._support.undo([requests.delete(key)], risk)
 
     async def _end(self, lease: Lease) -> None:
         """Revoke the `lease` of a released lock or barrier, which deletes its key."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from ddb.client.aio.core import Core
 from ddb.client.aio.numbering import Request, end, is_write
+from ddb.client.aio.recipe_support import RecipeSupport
 from ddb.client.retrying import may_pass
 from ddb.client.runtime.aio import sleep
 from ddb.client.transport.steps import Outcome
@@ -28,6 +29,7 @@ class Insisting:
 
     def __init__(self, db: Core, patience: Patience) -> None:
         self._db = db
+        self._support = RecipeSupport(db)
         self._patience = patience
         self._began_at = now()
         self._timeout_s: float | None = None
@@ -41,7 +43,7 @@ class Insisting:
         return [outcome, *others]
 
     async def _send(self, writes: Sequence[Request]) -> list[Outcome]:
-        numbering = self._db._numbering(writes[0], once=True)
+        numbering = self._support.numbering(writes[0], once=True)
         begun: list[Request] = []
         try:
             begun = list(writes) if numbering is None else await numbering.begin(writes, self._timeout_s)
@@ -58,9 +60,9 @@ class Insisting:
 
     async def _try(self, writes: list[Request]) -> list[Outcome]:
         if len(writes) > 1:
-            return await self._db._connections.call_many(writes, self._timeout_s)
+            return await self._support.connections.call_many(writes, self._timeout_s)
         try:  # a single call costs less
-            return [await self._db._connections.call(writes[0], None, self._timeout_s)]
+            return [await self._support.connections.call(writes[0], None, self._timeout_s)]
         except DdbError as error:
             return [error]
 
@@ -70,9 +72,9 @@ class Insisting:
             return outcome
         while await self._pause(outcome):
             try:
-                return await self._db._connections.call(write, None, self._timeout_s)
+                return await self._support.connections.call(write, None, self._timeout_s)
             except DdbError as error:
-                if isinstance(error, BadRequest | TooLarge) and not self._db._cluster.closed:
+                if isinstance(error, BadRequest | TooLarge) and not self._support.cluster.closed:
                     return error
                 if not may_pass(error):  # such as an expired session, so nobody can tell any more
                     break

@@ -27,6 +27,7 @@ from ddb.client.aio.late_releases import Recording
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.locks import Lock
 from ddb.client.aio.recipe import OUTAGE_PAUSE_S, OUTAGE_S, Recipe
+from ddb.client.aio.recipe_support import RecipeSupport
 from ddb.client.job_endings import Ending
 from ddb.client.periods import Record, Run
 from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
@@ -57,7 +58,7 @@ class JobLock(Lock):
         if self.unrecorded is None:
             await super()._end(lease)
         else:
-            self._db._kept.discard(lease)  # or the client's `close` would revoke it first
+            lease._detach()  # or the client's `close` would revoke it first
             lease._release_later([], self.unrecorded)
 
 
@@ -73,7 +74,7 @@ class State(NamedTuple):
 
 async def read_state(db: Core, prefix: str, timeout_s: float | None = None) -> State:
     """Read the record and the lock of the job whose keys have `prefix`."""
-    items, rev = await db._read(prefix, timeout_s)
+    items, rev = await RecipeSupport(db).read(prefix, timeout_s)
     token = next((item.created for item in line_of(items, prefix)), None)
     for item in items:
         if item.key == prefix + RECORD:
@@ -84,9 +85,10 @@ async def read_state(db: Core, prefix: str, timeout_s: float | None = None) -> S
 async def read_time(db: Core) -> float:
     """Return the cluster's time without a write, for a program that only looks at a job. It is the leader's time if the
     client can reach the leader, and else that of another node."""
-    if (leader := db._cluster.leader) in db.servers:
+    support = RecipeSupport(db)
+    if (leader := support.cluster.leader) in db.servers:
         with contextlib.suppress(DdbError):
-            return float((await db.ping(at=leader, timeout_s=db._brief_s))["time"])
+            return float((await db.ping(at=leader, timeout_s=support.brief_s))["time"])
     return float((await db.ping())["time"])
 
 
@@ -158,10 +160,10 @@ class Once(Recipe):
         if record is None or not periods.is_separate(record, self._asked_at):
             return
         with contextlib.suppress(DdbError):
-            state = await read_state(self._db, self.prefix, self._db._brief_s)
+            state = await read_state(self._db, self.prefix, self._support.brief_s)
             if state.record is not None:
                 put = requests.put(self.prefix + RECORD, {**state.record, "turned_away_at": self._asked_at})
-                await self._txn([state.unchanged], [put], self._db._brief_s)
+                await self._txn([state.unchanged], [put], self._support.brief_s)
 
     # ------------------------------------------------------- the leader's time
 
@@ -280,7 +282,7 @@ class Once(Recipe):
             # Try briefly even after an interrupt. Without its result, a job that is done would get another attempt.
             try:
                 if not is_recorded:
-                    await self._record_end(run, self._db._brief_s)
+                    await self._record_end(run, self._support.brief_s)
             except DdbError as error:
                 if may_pass(error):
                     self.lock.unrecorded = lambda timeout_s: self._record_end(run, timeout_s)
@@ -302,7 +304,7 @@ class Once(Recipe):
     async def _txn(self, if_: list[Condition], then: list[dict[str, Any]], timeout_s: float | None = None) -> TxnResult:
         """Send a transaction that is safe to repeat. It bypasses any session, which would repeat an old reply."""
         request = requests.txn(if_, then, ())
-        reply = await self._db._call_outside_sessions(request, timeout_s)
+        reply = await self._support.call_outside_sessions(request, timeout_s)
         return results.read(request, results.txn_result, reply)
 
     async def _outlasting(self, step: Callable[[], Awaitable[T]]) -> T:

@@ -23,7 +23,7 @@ class Removal:
     """The progress of one call of `get` on `queue`."""
 
     def __init__(self, queue: QueueLine) -> None:
-        self._db = queue.client
+        self._support = queue.support
         self._queue = queue
         self._begun: list[Request] = []  # the requests that have a sequence number, and may have been sent
         self._reply: dict[str, Any] | None = None
@@ -38,9 +38,11 @@ class Removal:
         """Ask the cluster to remove the first item, and return whether there was one."""
         self._begun = []
         self._reply = None
-        self._db._begin_risk(self)
-        self._reply = await self._db._send(self._queue.request("queue_get"), self._begun, True, self._db.timeout_s)
-        self._db._end_risk(self)
+        self._support.begin_risk(self)
+        self._reply = await self._support.send(
+            self._queue.request("queue_get"), self._begun, True, self._queue.client.timeout_s
+        )
+        self._support.end_risk(self)
         end(self._begun)
         return self.item is not None
 
@@ -48,7 +50,7 @@ class Removal:
         """Clean up after `error` has stopped the call. Returns the task that puts the item back, if one is needed.
         Calling this twice does no harm, because both tasks send the put with the same sequence number."""
         putting = None if getattr(error, "definite", False) else self._put_back()
-        self._db._end_risk(self)
+        self._support.end_risk(self)
         if putting is None:
             end(self._begun)
             self._begun = []
@@ -78,7 +80,7 @@ class Removal:
         if self._reply:
             fill_put(self._reply)
             end([removal])
-            return self._db._undo([put], risk)
+            return self._support.undo([put], risk)
         # The outcome is unknown, so send the request again first. The session applies it at most once and repeats its
         # reply, which tells which item must be put back.
-        return self._db._undo([removal, put], risk, fill_put)
+        return self._support.undo([removal, put], risk, fill_put)

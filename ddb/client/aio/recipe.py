@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 from ddb.client import requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
+from ddb.client.aio.recipe_support import RecipeSupport
 from ddb.client.aio.watch import DirectWatch, Watch
 from ddb.client.recipe_keys import (
     line_of,
@@ -25,6 +26,7 @@ from ddb.client.runtime.aio import (
     Monitor,
     sleep,
 )
+from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util import real_time as time
@@ -52,9 +54,9 @@ def putting(key: str) -> Iterator[None]:
         raise LockLost(f"The lease for {key} has expired or been revoked.") from None
 
 
-def waiting_s(db: Core) -> float:
+def waiting_s(cluster: ClusterView) -> float:
     """How long a waiter may sleep before it calls this again. With `fail_fast`, an outage raises an error."""
-    availability = db._cluster.availability
+    availability = cluster.availability
     availability.require(time.monotonic())
     return POLL_S if availability.resume_monitor is None else LOOK_S
 
@@ -65,7 +67,7 @@ async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
     `deadline`."""
     end_at = now() + OUTAGE_S
     while deadline.wait_s:
-        db._cluster.availability.require(time.monotonic())
+        RecipeSupport(db).cluster.availability.require(time.monotonic())
         try:
             await db.get(prefix)
             return
@@ -85,13 +87,14 @@ class Recipe:
         self.name = name  #: The name shared by all clients.
         self.prefix = prefix_of(self.kind, name)  #: The prefix of the recipe's keys.
         self._db = db
+        self._support = RecipeSupport(db)
         self._state = Monitor()
         self._waiting: dict[Deadline, Watch | None] = {}  # the waits in progress, which `cancel` ends
 
     async def _line(self, below: str = "") -> tuple[list[Item], int]:
         """Return the items of all holders and waiters, oldest first, and the revision of that state."""
         prefix = self.prefix + below
-        items, rev = await self._db._read(prefix, self._db.timeout_s)  # a watch from `rev` on reports later changes
+        items, rev = await self._support.read(prefix, self._db.timeout_s)  # a watch from `rev` on reports later changes
         return line_of(items, prefix), rev
 
     async def _put_own(self, key: str, value: Any, lease: Lease, exists: bool = False) -> PutResult:
@@ -99,7 +102,7 @@ class Recipe:
         writes the key, so the put is safe to retry. Raises LockLost if the lease has ended."""
         request = requests.put(key, value, {"exists": exists}, lease)
         with putting(key):
-            return await self._db._ask(request, results.put_result, self._db.timeout_s, repeat=True)
+            return await self._support.ask(request, results.put_result, self._db.timeout_s, repeat=True)
 
     async def _with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[Lease], Awaitable[bool]]) -> bool:
         """Get a new lease, and call `take` to acquire something with it, such as a lock. Returns whether `take`
@@ -129,7 +132,7 @@ class Recipe:
 
     async def _new_lease(self, ttl_s: float) -> Lease:
         """Get a lease for `_with_lease`: a prefetched one if possible."""
-        prefetched = self._db._take_prefetched(ttl_s) if self._prefetches else None
+        prefetched = self._support.take_prefetched(ttl_s) if self._prefetches else None
         if prefetched is None:
             return await self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
         return Lease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, None, is_brief=True)
@@ -151,13 +154,13 @@ class Recipe:
         """
         end_at = now() + POLL_S
         try:
-            prefix = self.prefix if key is None else None
-            async with await self._db._watch(kind, key, prefix, rev + 1, None) as watch:
+            request = {"op": "watch", "prefix": self.prefix} if key is None else {"op": "watch", "key": key}
+            async with await self._support.open_watch(kind, request, rev + 1, self._db.timeout_s) as watch:
                 if deadline in self._waiting:
                     self._waiting[deadline] = watch
                 while not watch.closed:
                     left_s = min(deadline.wait_s, end_at - now(), SECONDS_MAX if lease is None else lease.remaining_s)
-                    event = await watch.wait(min(max(left_s, 0.0), waiting_s(self._db)))
+                    event = await watch.wait(min(max(left_s, 0.0), waiting_s(self._support.cluster)))
                     if event is None and left_s <= 0:
                         break
                     if event is not None and wanted(event):

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from ddb.client import requests
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
+from ddb.client.aio.recipe_support import RecipeSupport
 from ddb.client.recipe_keys import call_order, prefix_of
 from ddb.client.replicated.isolation import without_signals
 from ddb.client.replicated.local_copy import Copy, Snapshot
@@ -154,6 +155,7 @@ class CallLog:
         self._pause_key = f"{prefix}info/pause"
         self._state_key = f"{prefix}state"
         self._db = db
+        self._support = RecipeSupport(db)
 
     # --- read ---------------------------------------------------------------------------------------------------
 
@@ -179,7 +181,7 @@ class CallLog:
         meanwhile. Raises Diverged if the snapshot or the number of calls does not match it."""
         text = await self._db.get(self._state_key, "", timeout_s=self.timeout_s)
         snapshot = Snapshot(head.calls, str(text))
-        items, _ = await self._db._read(self._calls_prefix(head.epoch), self.timeout_s)
+        items, _ = await self._support.read(self._calls_prefix(head.epoch), self.timeout_s)
         try:
             calls = _calls_of(sorted((item for item in items if item.rev <= tip.end.rev), key=call_order))
         except (LookupError, TypeError):
@@ -253,7 +255,7 @@ class CallLog:
 
     async def pause_lease(self) -> Lease:
         """Get a lease for `pause`, and keep it alive. If the migrating program dies, the pause ends with the lease."""
-        ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._db._cluster.round_trip_s())
+        ttl_s = max(PAUSE_TTL_S, PAUSE_ROUND_TRIPS * self._support.cluster.round_trip_s())
         return (await self._db.lease(ttl_s, timeout_s=self.timeout_s)).keep()
 
     async def pause(self, tip: Tip, lease: Lease) -> None:

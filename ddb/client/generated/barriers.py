@@ -63,7 +63,7 @@ class Barrier(Holdable):
             # In a session, a delayed duplicate of the put is ignored. Otherwise it could recreate the key after the
             # release.
             with self._db.session():
-                self._db._begin_risk(key)
+                self._support.begin_risk(key)
                 is_sent = True
                 done = self._db.put(key, whoami())
             is_held = self._record_hold(Hold(holder, key, done.rev, None), lost)
@@ -71,9 +71,9 @@ class Barrier(Holdable):
             try:
                 dropping = self._drop(key) if is_sent and not is_held else None
             finally:  # this must run even after a second Ctrl-C, or the client's `close` would wait for the key
-                self._db._end_risk(key)
+                self._support.end_risk(key)
             if dropping is not None:
-                dropping.wait(self._db._brief_s)
+                dropping.wait(self._support.brief_s)
 
     def wait(self, wait_s: float | None = None) -> bool:
         """Wait up to `wait_s` seconds for the barrier to open. Returns False on timeout."""
@@ -117,7 +117,7 @@ class DoubleBarrier(Semaphore):
     _stores_limit = False
 
     def __init__(self, db: Core, name: str, count: int, ttl_s: float = 10.0) -> None:
-        super().__init__(db, name, at_least_one(count, "count", "the number of participants"), ttl_s)
+        super().__init__(db, name, limit=at_least_one(count, "count", "the number of participants"), ttl_s=ttl_s)
         # For each participant's lease, the keys of all who entered together with it.
         self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()
 

@@ -12,7 +12,7 @@ import itertools
 import logging
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb.client import exiting
 from ddb.client.generated.cleanup import finish_undos, try_undo
@@ -37,7 +37,6 @@ from ddb.errors import BadRequest, DdbError
 from ddb.util import real_time as time
 from ddb.util.clock import now
 
-T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 exiting.clean_up_with(blocking_cleanup)  # the cleanup at exit blocks, because the event loop is gone by then
 UNDO_PAUSE_S: Final = 0.5  # the client waits this long before it resends an undo that the cluster has not served
@@ -49,14 +48,7 @@ UNDO_MAX_S: Final = 3600.0
 class Core(LeaseOwner):
     """A client without pipelines, transactions and recipes. Those take a `Core`, and `Client` creates them.
 
-    Besides the public methods, a recipe may use these:
-
-    - to send: `_ask`, `_send` and `_call_outside_sessions`
-    - to read: `_read`, `_pages`, `_read_stale_at_leader`, `_watch` and `_open_watch`
-    - for its leases: `_take_prefetched`, `_end_and_prefetch` and `_reuse_or_end`
-    - to clean up after a failed write: `_begin_risk`, `_end_risk` and `_undo`
-    - to choose a node or a timeout: `_cluster` and `_brief_s`
-    - to poll a queue: `_was_empty`
+    recipe_support.py names the private members that recipes may use.
     """
 
     def __init__(self, connections: Connections, exactly_once: bool = False, fail_fast: bool = False) -> None:
@@ -106,22 +98,6 @@ class Core(LeaseOwner):
             return self._send(request, begun, True, timeout_s)
         finally:
             end(begun)
-
-    def _call_outside_sessions(self, request: Mapping[str, Any], timeout_s: float | None) -> dict[str, Any]:
-        """Send a write that is safe to repeat, and retry it until it is answered. It gets no sequence number, even in a
-        session's block or with `exactly_once`."""
-        return self._connections.call(request, None, timeout_s, repeat=True)
-
-    def _read_stale_at_leader(self, request: Mapping[str, Any], read: Callable[[dict[str, Any]], T]) -> T | None:
-        """Send `request` to the leader as a stale read, and `read` the reply. The leader then need not ask a majority
-        whether it still leads. Returns None if no leader is known, or if it does not serve the request soon."""
-        leader = self._cluster.leader
-        if leader not in self.servers:  # a call to an unlisted address would skip the check of the cluster's id
-            return None
-        try:
-            return self._ask({**request, "read": "stale"}, read, min(self.timeout_s, self._brief_s), leader)
-        except DdbError:
-            return None
 
     def _send(
         self,
@@ -235,19 +211,13 @@ class Core(LeaseOwner):
         [('put', 'city/no'), ('delete', 'city/no')]
         """
         self._cluster.availability.require(time.monotonic())
-        return self._watch(Watch, key, prefix, from_rev, timeout_s)
-
-    def _watch(
-        self, kind: type[Watch], key: str | None, prefix: str | None, from_rev: int | None, timeout_s: float | None
-    ) -> Watch:
-        """Like `watch`, but creates an instance of the class `kind`."""
         self._warn_of_lost_callbacks()
         if key is not None and prefix is not None:
             raise BadRequest("Watch a key or a prefix, not both.")
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         if key is None:
             prefix = prefix or ""
-        return self._open_watch(kind, given(op="watch", key=key, prefix=prefix), from_rev, timeout_s)
+        return self._open_watch(Watch, given(op="watch", key=key, prefix=prefix), from_rev, timeout_s)
 
     def _open_watch(
         self, kind: type[Watch], request: dict[str, Any], from_rev: int | None, timeout_s: float
@@ -415,9 +385,3 @@ def _only_reads(request: Request) -> bool:
     if not all(isinstance(branch, list | tuple) for branch in branches):
         return False
     return all(isinstance(one, dict) and one.get("op") == "get" for branch in branches for one in branch)
-
-
-def known_ids(db: Core) -> Sequence[Any]:
-    """The ids of the cluster of `db` and of its nodes. A tool that contacts a learnt address itself needs them, to
-    check that the same cluster answers there."""
-    return db._cluster.ids

@@ -14,6 +14,7 @@ from typing import Final
 
 from ddb.client.generated.core import Core
 from ddb.client.generated.numbering import Request, end, is_write
+from ddb.client.generated.recipe_support import RecipeSupport
 from ddb.client.retrying import may_pass
 from ddb.client.runtime.threads import sleep
 from ddb.client.transport.steps import Outcome
@@ -31,6 +32,7 @@ class Insisting:
 
     def __init__(self, db: Core, patience: Patience) -> None:
         self._db = db
+        self._support = RecipeSupport(db)
         self._patience = patience
         self._began_at = now()
         self._timeout_s: float | None = None
@@ -44,7 +46,7 @@ class Insisting:
         return [outcome, *others]
 
     def _send(self, writes: Sequence[Request]) -> list[Outcome]:
-        numbering = self._db._numbering(writes[0], once=True)
+        numbering = self._support.numbering(writes[0], once=True)
         begun: list[Request] = []
         try:
             begun = list(writes) if numbering is None else numbering.begin(writes, self._timeout_s)
@@ -61,9 +63,9 @@ class Insisting:
 
     def _try(self, writes: list[Request]) -> list[Outcome]:
         if len(writes) > 1:
-            return self._db._connections.call_many(writes, self._timeout_s)
+            return self._support.connections.call_many(writes, self._timeout_s)
         try:  # a single call costs less
-            return [self._db._connections.call(writes[0], None, self._timeout_s)]
+            return [self._support.connections.call(writes[0], None, self._timeout_s)]
         except DdbError as error:
             return [error]
 
@@ -73,9 +75,9 @@ class Insisting:
             return outcome
         while self._pause(outcome):
             try:
-                return self._db._connections.call(write, None, self._timeout_s)
+                return self._support.connections.call(write, None, self._timeout_s)
             except DdbError as error:
-                if isinstance(error, BadRequest | TooLarge) and not self._db._cluster.closed:
+                if isinstance(error, BadRequest | TooLarge) and not self._support.cluster.closed:
                     return error
                 if not may_pass(error):  # such as an expired session, so nobody can tell any more
                     break

@@ -281,18 +281,27 @@ class Lease:
                     self._background = self._db._starter.start(self._keep, name, self._due_at)
                 else:
                     self._background = Background(self._keep, name)
-            elif self._background.gone or self not in self._db._kept:
+            elif self._background.gone or not self._is_kept:
                 raise BadRequest(ENDED)
         return self
 
     def close(self) -> None:
         """Stop renewing the lease and let it expire. Safe to call more than once."""
-        self._db._kept.discard(self)
+        self._detach()
         stop_all(self._background)
 
     def give_back(self, timeout_s: float | None = None) -> None:
         """Like `revoke`, but never raises. In an outage, the client keeps trying until it is closed."""
         self._give_back(timeout_s).wait()
+
+    @property
+    def _is_kept(self) -> bool:
+        """Whether the client keeps the lease alive, and revokes it when it closes."""
+        return self in self._db._kept
+
+    def _detach(self) -> None:
+        """Make `_is_kept` false."""
+        self._db._kept.discard(self)
 
     def _give_back(self, timeout_s: float | None = None) -> Background:
         """End the lease in a background thread, which continues if the caller is interrupted."""
@@ -350,7 +359,7 @@ class Lease:
         except INTERRUPTS:
             # Warn if the thread is ended from outside while the program still relies on the lease. That happens when an
             # event loop shuts down.
-            if self in self._db._kept and not (self._has_stopped_renewing or self._owner.is_inherited):
+            if self._is_kept and not (self._has_stopped_renewing or self._owner.is_inherited):
                 _log.warning("lease %d is no longer being renewed; its keys and locks will expire", self.id)
             raise
 
@@ -371,7 +380,7 @@ class Lease:
         background.sleep(0)  # this raises if the thread was stopped during the keep-alive
         if not self.lost:
             return max(min(self._due_at, self.until_s) - now(), 0.0)
-        self._db._kept.discard(self)
+        self._detach()
         if self._on_lost is not None:
             run_callback("on_lost", self._on_lost)
         else:

@@ -176,12 +176,12 @@ class Semaphore(Holdable):
 
         # The transaction is safe to retry without a session, and a session would store its large reply.
         with putting(key):
-            reply = self._db._call_outside_sessions(request, self._db.timeout_s)
+            reply = self._support.call_outside_sessions(request, self._db.timeout_s)
         return results.read(request, read, reply)
 
     def _read_keys(self) -> tuple[list[Item], int]:
         """Return all keys of this recipe, and the revision of that state. Only a semaphore needs values: the limits."""
-        return self._db._read(self.prefix, self._db.timeout_s, keys_only=not self._stores_limit)
+        return self._support.read(self.prefix, self._db.timeout_s, keys_only=not self._stores_limit)
 
     def _read_keys_stale(self, last: str, after: int) -> tuple[list[Item], int] | None:
         """Like `_read_keys`, but with a stale read at the leader. Returns None if that fails, or if the leader's
@@ -194,11 +194,11 @@ class Semaphore(Holdable):
         request = requests.ranged("scan", self.prefix)
         if not self._stores_limit:  # a semaphore needs the whole range, with the values of its limit keys
             request |= {"end": last + "\0", "keys_only": True}
-        page = self._db._read_stale_at_leader(request, results.scan_result)
+        page = self._support.read_stale_at_leader(request, results.scan_result)
         return None if page is None or page.more or page.rev <= after else (list(page.items), page.rev)
 
     def _end(self, lease: Lease) -> None:
-        self._db._end_and_prefetch(lease)
+        self._support.end_and_prefetch(lease)
 
     def _excludes(self, key: str) -> bool:
         """Whether the contender with `key` conflicts with this one. Only two read locks don't conflict."""
@@ -270,7 +270,7 @@ class Semaphore(Holdable):
         """A sentence that names the first holders. It is empty if there are none, or if the cluster does not say so
         soon."""
         try:
-            items, _ = self._db._read(self.prefix, min(self._db.timeout_s, self._db._brief_s))
+            items, _ = self._support.read(self.prefix, min(self._db.timeout_s, self._support.brief_s))
         except DdbError:
             return ""
         who = ", ".join(f"{item.value!r:.100}" for item in line_of(items, self.prefix)[: min(self.limit, 3)])

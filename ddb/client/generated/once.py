@@ -30,6 +30,7 @@ from ddb.client.generated.late_releases import Recording
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.locks import Lock
 from ddb.client.generated.recipe import OUTAGE_PAUSE_S, OUTAGE_S, Recipe
+from ddb.client.generated.recipe_support import RecipeSupport
 from ddb.client.job_endings import Ending
 from ddb.client.periods import Record, Run
 from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
@@ -60,7 +61,7 @@ class JobLock(Lock):
         if self.unrecorded is None:
             super()._end(lease)
         else:
-            self._db._kept.discard(lease)  # or the client's `close` would revoke it first
+            lease._detach()  # or the client's `close` would revoke it first
             lease._release_later([], self.unrecorded)
 
 
@@ -76,7 +77,7 @@ class State(NamedTuple):
 
 def read_state(db: Core, prefix: str, timeout_s: float | None = None) -> State:
     """Read the record and the lock of the job whose keys have `prefix`."""
-    items, rev = db._read(prefix, timeout_s)
+    items, rev = RecipeSupport(db).read(prefix, timeout_s)
     token = next((item.created for item in line_of(items, prefix)), None)
     for item in items:
         if item.key == prefix + RECORD:
@@ -87,9 +88,10 @@ def read_state(db: Core, prefix: str, timeout_s: float | None = None) -> State:
 def read_time(db: Core) -> float:
     """Return the cluster's time without a write, for a program that only looks at a job. It is the leader's time if the
     client can reach the leader, and else that of another node."""
-    if (leader := db._cluster.leader) in db.servers:
+    support = RecipeSupport(db)
+    if (leader := support.cluster.leader) in db.servers:
         with contextlib.suppress(DdbError):
-            return float(db.ping(at=leader, timeout_s=db._brief_s)["time"])
+            return float(db.ping(at=leader, timeout_s=support.brief_s)["time"])
     return float(db.ping()["time"])
 
 
@@ -161,10 +163,10 @@ class Once(Recipe):
         if record is None or not periods.is_separate(record, self._asked_at):
             return
         with contextlib.suppress(DdbError):
-            state = read_state(self._db, self.prefix, self._db._brief_s)
+            state = read_state(self._db, self.prefix, self._support.brief_s)
             if state.record is not None:
                 put = requests.put(self.prefix + RECORD, {**state.record, "turned_away_at": self._asked_at})
-                self._txn([state.unchanged], [put], self._db._brief_s)
+                self._txn([state.unchanged], [put], self._support.brief_s)
 
     # ------------------------------------------------------- the leader's time
 
@@ -283,7 +285,7 @@ class Once(Recipe):
             # Try briefly even after an interrupt. Without its result, a job that is done would get another attempt.
             try:
                 if not is_recorded:
-                    self._record_end(run, self._db._brief_s)
+                    self._record_end(run, self._support.brief_s)
             except DdbError as error:
                 if may_pass(error):
                     self.lock.unrecorded = lambda timeout_s: self._record_end(run, timeout_s)
@@ -305,7 +307,7 @@ class Once(Recipe):
     def _txn(self, if_: list[Condition], then: list[dict[str, Any]], timeout_s: float | None = None) -> TxnResult:
         """Send a transaction that is safe to repeat. It bypasses any session, which would repeat an old reply."""
         request = requests.txn(if_, then, ())
-        reply = self._db._call_outside_sessions(request, timeout_s)
+        reply = self._support.call_outside_sessions(request, timeout_s)
         return results.read(request, results.txn_result, reply)
 
     def _outlasting(self, step: Callable[[], T]) -> T:

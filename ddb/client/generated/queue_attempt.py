@@ -62,6 +62,7 @@ class Attempt:
         self.earlier: BaseException | None = None  # the program was handling it before the work began
         self._queue = queue
         self._db = queue.client
+        self._support = queue.support
         self._limit: TimeLimit | None = None
         self._failed_claim: Claim | None = None  # kept only so that no other worker gets the item
         self._completion: dict[str, Any] | None = None  # the request, once the work has succeeded
@@ -142,7 +143,7 @@ class Attempt:
         self.earlier = sys.exception()
         if limit_s := self._queue.time_limit_s:
             while_hung = functools.partial(self._while_hung, claim)
-            self._limit = TimeLimit(limit_s, runner or Runner(), self._queue.starter, while_hung)
+            self._limit = TimeLimit(limit_s, runner or Runner(), self._support.starter, while_hung)
         return math.inf if self._limit is None else self._limit.end_at
 
     def _while_hung(self, claim: Claim, error: OutOfTime, background: Background) -> None:
@@ -206,7 +207,7 @@ class Attempt:
         if ending is not None:
             ending.wait()
         else:
-            self._db._reuse_or_end(lease)
+            self._support.reuse_or_end(lease)
 
     def _complete(self, following: Attempt | None) -> bool:
         """Complete the item. Returns False if the lease may now have a claim that nobody holds."""

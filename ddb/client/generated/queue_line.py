@@ -45,7 +45,7 @@ class QueueLine(ExactlyOnceRecipe):
         self, db: Core, name: str, attempts_max: int | None, backoff_s: float | None, time_limit_s: float | None
     ) -> None:
         super().__init__(db, name)
-        self.starter = db._starter
+        self.support = self._support  # for the other parts of the queue
         self.options = given(attempts_max=attempts_max, backoff=checked_wait_s(backoff_s, "backoff_s"))
         self.backoff_s = backoff_s
         self.time_limit_s = checked_wait_s(time_limit_s, "time_limit_s")
@@ -85,7 +85,7 @@ class QueueLine(ExactlyOnceRecipe):
         self._with_lease(ttl_s, deadline, keep_and_take)
 
     def _new_lease(self, ttl_s: float) -> ClaimLease:
-        if (prefetched := self._db._take_prefetched(ttl_s)) is not None:
+        if (prefetched := self._support.take_prefetched(ttl_s)) is not None:
             return ClaimLease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, is_brief=True)
         granted = super()._new_lease(ttl_s)
         return ClaimLease(self._db, granted.id, ttl_s, granted.until_s - ttl_s)
@@ -94,7 +94,7 @@ class QueueLine(ExactlyOnceRecipe):
         """Call `take_first` until it has got an item, and wait while there is none. Raises NotInTime at the
         `deadline`."""
         # A consumer that will wait must have tried one take, which shows whether the user has the right to it.
-        reads_first = self._db._was_empty.get(self.prefix, not deadline.wait_s)
+        reads_first = self._support.was_empty.get(self.prefix, not deadline.wait_s)
         while not deadline.is_withdrawn:
             if not (reads_first and self._has_nothing_free()):
                 is_taken = take_first()
@@ -109,9 +109,9 @@ class QueueLine(ExactlyOnceRecipe):
 
     def remember(self, was_empty: bool) -> None:
         """Note the result of a take. If it found nothing, the next consumer reads before it takes."""
-        if len(self._db._was_empty) > REMEMBERED_MAX:
-            self._db._was_empty.clear()
-        self._db._was_empty[self.prefix] = was_empty
+        if len(self._support.was_empty) > REMEMBERED_MAX:
+            self._support.was_empty.clear()
+        self._support.was_empty[self.prefix] = was_empty
 
     def _has_nothing_free(self) -> bool:
         """Whether reads prove that no item was free at some moment of this call."""
@@ -125,14 +125,16 @@ class QueueLine(ExactlyOnceRecipe):
 
     def _first_keys(self, folder: str) -> ScanResult:
         request = requests.ranged("scan", self.prefix + folder, limit=LOOKED_AT_MAX, keys_only=True)
-        return self._db._ask(request, results.scan_result, self._db.timeout_s)
+        return self._support.ask(request, results.scan_result, self._db.timeout_s)
 
     def _wait_for_turn(self, deadline: Deadline) -> None:
         """Wait until a node tells this consumer of a free item (service/idle_workers.py), or until the `deadline`."""
-        with self._db._open_watch(DirectWatch, self.request("watch"), None, self._db.timeout_s) as watch:
+        with self._support.open_watch(
+            DirectWatch, self.request("watch"), None, self._db.timeout_s
+        ) as watch:
             look_at = now() + POLL_S
             while deadline.wait_s and not watch.closed:
-                if watch.wait(min(deadline.wait_s, waiting_s(self._db))):
+                if watch.wait(min(deadline.wait_s, waiting_s(self._support.cluster))):
                     return
                 if now() >= look_at:
                     outlast_outage(self._db, self.prefix, deadline)

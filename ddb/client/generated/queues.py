@@ -24,6 +24,7 @@ from ddb.client.generated.queue_line import QueueLine, checked_wait_s
 from ddb.client.generated.queue_removal import Removal
 from ddb.client.generated.queue_worker import Worker
 from ddb.client.generated.recipe import ExactlyOnceRecipe
+from ddb.client.generated.recipe_support import RecipeSupport
 from ddb.client.job_endings import Failure
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Condition, HasId, given
@@ -184,8 +185,10 @@ class Queue(ExactlyOnceRecipe):
         >>> [(item.value, item.attempts, item.error) for item in queue.failed()]
         [('to Ada', 1, 'OSError: no paper')]
         """
-        dead, _ = self._db._read(self.prefix + DEAD, None)
-        infos = {item.key: item.value for item in self._db._read(self.prefix + INFO, None)[0]} if dead else {}
+        dead, _ = self._support.read(self.prefix + DEAD, None)
+        infos = (
+            {item.key: item.value for item in self._support.read(self.prefix + INFO, None)[0]} if dead else {}
+        )
         failed = []
         for item in dead:
             if key := parse(item.key):
@@ -252,7 +255,7 @@ def enqueuing(db: Core, queue: Queue, value: Any, priority: int, delay_s: float 
     """Build the operation that adds `value` to `queue` within a transaction of `db`."""
     if not isinstance(queue, Queue):
         raise BadRequest(f"`queue` must be a Queue from `db.queue(name)`, not {type(queue).__name__}.")
-    if queue._db.given != db.given and queue._db._cluster.cluster_id not in db._cluster.ids:
+    if queue.client.given != db.given and queue._support.cluster.cluster_id not in RecipeSupport(db).cluster.ids:
         raise BadRequest("This queue may belong to another cluster. Create it with the same client as the transaction.")
     return queue._request("queue_put", value=value, **_put_options(priority, delay_s))
 

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb.client.generated.core import Core
+from ddb.client.generated.recipe_support import RecipeSupport
 from ddb.client.generated.view_follower import Follower
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Consistency
@@ -64,7 +65,7 @@ class View(Mapping[str, Any]):
     """
 
     def __init__(self, db: Core, prefix: str) -> None:
-        self._follower = Follower(db._connections, prefix)
+        self._follower = Follower(RecipeSupport(db).connections, prefix)
         self._db = db
         self._request = current_request()  # if this is not None, the view is current only during that request
         # By caller: the pin of a loop, for its current key, and the pin of a finished listing of all keys.

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from ddb.client.bare import BareClient
 from ddb.client.generated.client import Client, connect
-from ddb.client.generated.core import known_ids
+from ddb.client.generated.recipe_support import RecipeSupport
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
 from ddb.protocol.phrases import MAY_HAVE_MOVED, NO_SERVER, REFUSED_BY_REGISTRY, WAITS_TO_JOIN
 from ddb.tools.admin import links
@@ -105,7 +105,7 @@ def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float
 
 def ask_all_of(client: Client | BareClient, timeout_s: float = TIMEOUT_S, discover: bool = True) -> list[View]:
     """Run `ask_all` on all addresses that `client` knows: those from the user, and those that it has discovered."""
-    ids = client.known_ids if isinstance(client, BareClient) else known_ids(client)
+    ids = client.known_ids if isinstance(client, BareClient) else RecipeSupport(client).cluster.ids
     learnt = {address: ids for address in client.servers if address not in client.given}
     return ask_all(client.servers, timeout_s, discover, learnt)
 

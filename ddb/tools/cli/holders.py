@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from ddb.client.generated.client import Client
+from ddb.client.generated.recipe_support import RecipeSupport
 from ddb.client.recipe_keys import limit_of, line_of
 from ddb.client.results import Item
 from ddb.client.values import to_wire
@@ -150,7 +151,7 @@ def _holds(client: Client, only: str | None) -> Iterator[Hold]:
         for name, prefix in prefixes(client, kind).items():
             if only not in (None, name):
                 continue
-            items, _ = client._read(prefix, None)
+            items, _ = RecipeSupport(client).read(prefix, None)
             if not (line := line_of(items, prefix)):
                 continue
             count = len(holders_among([item.key for item in line], limit_of(line[0].key, items)))
