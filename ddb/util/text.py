@@ -10,7 +10,7 @@ import codecs
 import errno
 import io
 import os
-from typing import IO, Final
+from typing import IO, Final, cast
 
 FILE_BYTES_MAX: Final = 64 << 20  # `read` is for small files, so a larger one was named by mistake
 PIECE_BYTES: Final = 1 << 20
@@ -47,10 +47,11 @@ def read_within(source: IO[bytes], bytes_max: int) -> bytes | None:
     return None
 
 
-def stream(source: io.BufferedReader, errors: str = "strict", keep_ends: bool = False) -> io.TextIOWrapper:
-    """Wrap `source` in a text file that decodes like `decode`, and closes `source` at its end.
+def stream(source: IO[bytes], errors: str = "strict", keep_ends: bool = False) -> io.TextIOWrapper:
+    """Wrap the buffered `source` in a text file that decodes like `decode`, and closes `source` at its end.
 
     A line from a pipe can be read as soon as it has arrived. Only after a CR does the reader wait for one more
     character, which may be an LF.
     """
-    return io.TextIOWrapper(source, encoding_of(source.peek()), errors, "" if keep_ends else None)
+    buffered = cast(io.BufferedReader, source)
+    return io.TextIOWrapper(buffered, encoding_of(buffered.peek()), errors, "" if keep_ends else None)

@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from ddb import wire
-from ddb.client.generated.client import Client, next_page
+from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import is_held, value_to_copy
+from ddb.client.requests import next_page
 from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.state.commands import KEY_BYTES_MAX
 from ddb.tools.cli import calls, streams

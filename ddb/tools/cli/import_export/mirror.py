@@ -29,8 +29,9 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.bare import follow_registry
-from ddb.client.generated.client import Client, connect, next_page
+from ddb.client.generated.client import Client, connect
 from ddb.client.recipe_keys import is_held, value_to_copy
+from ddb.client.requests import next_page
 from ddb.client.retrying import is_transient
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
 from ddb.state.commands import prefix_end

@@ -7,5 +7,7 @@ from ddb.tools.cli.import_export.import_source import Source
 
 
 def read(content: str | bytes, name: str = "-", form: str | None = None) -> tuple[dict[str, Any], Source]:
-    source = Source(io.BytesIO(content.encode() if isinstance(content, str) else content), name, form=form)
+    source = Source(
+        io.BufferedReader(io.BytesIO(content.encode() if isinstance(content, str) else content)), name, form=form
+    )
     return {said["key"]: said.get("value") for said, _ in source.lines()}, source

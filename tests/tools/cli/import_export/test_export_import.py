@@ -241,7 +241,7 @@ def test_ctrl_c_keeps_what_is_done(target: Client, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_long_lists_are_imported_in_batches_within_the_request_limit(target: Client) -> None:
     lines = io.BytesIO(b"".join(export_data.put(f"k{n}", [n] * 3000) for n in range(100)))
-    with Importer(target, Source(lines, "-"), None, 30.0, lambda text: None) as work:
+    with Importer(target, Source(io.BufferedReader(lines), "-"), None, 30.0, lambda text: None) as work:
         work.run()
     assert work.written == target.count() == 100
 
