@@ -1,4 +1,4 @@
-"""Strict JSON: validation and fast encoding for the payloads of wire.py, which re-exports its functions and limits.
+"""Strict JSON: validation and fast encoding for the payloads that wire.py frames.
 
 Invariants:
 - `decode` accepts exactly the JSON that docs/protocol.md allows. `encode(decode(encode(x))) == encode(x)`, so replicas
@@ -15,8 +15,8 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Iterable
+from typing import Any, Final
 
 from ddb.errors import BadRequest, DdbError, TooLarge
 
@@ -58,30 +58,6 @@ _TOO_LONG = f"An integer has more than {DIGITS_MAX} digits; send it as a string.
 _TOO_MANY = f"The JSON has too many values (more than {VALUES_MAX} separators). Split it or send it as a string."
 _UNPAIRED = "A string holds an unpaired surrogate escape; write characters beyond U+FFFF as a pair."
 
-_Function = TypeVar("_Function")
-_SAMPLE_TEXT: Final = '"\\/\n\0\x7fé\u2028😀'
-_SAMPLE: Final[object] = {"z": [None, True, -1.5, 1e100, 10**30, (), {}], _SAMPLE_TEXT: _SAMPLE_TEXT, 1: ""}
-
-
-def _faster(public: _Function, find: Callable[[Any], _Function], *probes: Callable[[_Function], object]) -> _Function:
-    """Choose between `public` and a faster, undocumented function, which `find` looks up in the `json` module.
-
-    Python may change its internals in any release. So the faster function is used only if it exists, and every probe
-    gives the same result or raises the same type of error with both.
-    """
-
-    def outcome(probe: Callable[[_Function], object], function: _Function) -> object:
-        try:
-            return probe(function)
-        except Exception as error:
-            return type(error)
-
-    try:
-        internal = find(json)
-    except Exception:
-        return public
-    return internal if all(outcome(probe, internal) == outcome(probe, public) for probe in probes) else public
-
 
 # ---------------------------------------------------------------- JSON in
 
@@ -98,13 +74,6 @@ def _finite(text: str) -> float:
 
 
 _DECODER: Final = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse_constant)
-_scan: Callable[[str, int], tuple[Any, int]] = _faster(
-    lambda text, zero: _DECODER.raw_decode(text),
-    lambda _: _DECODER.scan_once,  # type: ignore[attr-defined]
-    lambda scan: scan(json.dumps(_SAMPLE), 0),
-    lambda scan: scan("NaN", 0),
-    lambda scan: scan("1e999", 0),
-)
 
 
 def decode(payload: bytes) -> dict[str, Any]:
@@ -146,10 +115,10 @@ def decode_trusted(payload: bytes) -> Any:
     """
     try:
         text = payload.decode()
-        value, end = _scan(text, 0)
+        value, end = _DECODER.raw_decode(text)
         if end == len(text):
             return value
-    except (ValueError, StopIteration, RecursionError):
+    except (ValueError, RecursionError):
         pass
     return _decode_slowly(payload)
 
@@ -246,18 +215,14 @@ def _refuse_type(value: Any) -> Any:
 _ENCODER: Final = json.JSONEncoder(
     ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"), default=_refuse_type
 )
-quote_string: Callable[[str], str] = _faster(
-    _ENCODER.encode, lambda module: module.encoder.c_encode_basestring, lambda quote: quote(_SAMPLE_TEXT)
-)
-# The C encoder is created once and reused. JSONEncoder.encode creates a new one for each call.
-_encode_chunks: Callable[[Any, int], Any] = _faster(
-    lambda value, zero: (_ENCODER.encode(value),),
-    lambda module: module.encoder.c_make_encoder(None, _refuse_type, quote_string, None, ":", ",", False, False, False),
-    lambda chunks: "".join(chunks(_SAMPLE, 0)),
-    lambda chunks: "".join(chunks(math.nan, 0)),
-    lambda chunks: "".join(chunks({(): 0}, 0)),
-    lambda chunks: "".join(chunks(b"", 0)),
-)
+quote_string: Final = json.encoder.encode_basestring  # a listing's reply takes a sixth longer with `_ENCODER.encode`
+_encode_chunks: Callable[[Any, int], Iterable[str]]
+try:  # `_ENCODER.encode` makes one of these for each call, so a batch of small records takes 30 % longer to check
+    _encode_chunks = json.encoder.c_make_encoder(  # type: ignore[attr-defined]
+        None, _refuse_type, quote_string, None, ":", ",", False, False, False
+    )
+except (AttributeError, TypeError):  # it is undocumented, so another Python may lack it
+    _encode_chunks = lambda value, _: [_ENCODER.encode(value)]  # noqa: E731
 
 
 def encode(value: Any) -> bytes:
