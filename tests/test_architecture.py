@@ -218,6 +218,17 @@ def test_no_server_imports_the_client_or_a_tool() -> None:
     assert "raft" in reached and not reached & {"client", "aio", "tools", "testing"}
 
 
+def test_the_client_does_not_import_the_state_machine() -> None:
+    reached = {top_of(path) for path in reached_from({path for path in FILES if top_of(path) == "client"})}
+    assert "protocol" in reached and "state" not in reached
+
+
+def test_recipes_use_no_private_member_of_the_client() -> None:
+    own_parts = {"leases.py", "sessions.py", "transactions.py", "recipe_support.py"}
+    found = {path.name for path in PACKAGE.glob("client/aio/**/*.py") if re.search(r"db\._[a-z]", path.read_text())}
+    assert found == own_parts
+
+
 def test_each_package_docstring_points_to_a_source_file() -> None:
     for path in PACKAGE.rglob("__init__.py"):
         assert re.search(r"\w\.(py|js)\b", ast.get_docstring(parsed(path)) or ""), name_of(path)

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from ddb import connect, errors
-from ddb.client.generated.client import Client, next_page
+from ddb.client import next_page
+from ddb.client.generated.client import Client
 from ddb.client.results import Item
 from ddb.tools.verify.hostile_values import SCALARS, STRINGS
 from tests.support.harness import Cluster

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from ddb import errors
-from ddb.client.generated.client import next_page
+from ddb.client import next_page
 from ddb.client.results import Item
 from ddb.client.values import from_wire, to_wire
 from tests.support.either_client import client_of

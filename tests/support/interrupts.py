@@ -71,10 +71,8 @@ def interrupting(
 # over. Also, an interrupt inside `numbering.end` makes the session's `with` block wait for the client's full timeout.
 # `interrupting` does cover these modules.
 EXCLUDED = {"core", "operations", "numbering", "sessions", "session_pool"}
-OWN = {str(path) for path in Path(core.__file__).parent.glob("*.py") if path.stem not in EXCLUDED}
+OWN = {str(path) for path in Path(core.__file__).parent.rglob("*.py") if path.stem not in EXCLUDED}
 OWN |= {threads.__file__, prefetched_leases.__file__}
-# Include these methods anyway, because a lock sends two of its requests through them.
-OWN_METHODS = {core.Core._call_outside_sessions.__code__, core.Core._read_stale_at_leader.__code__}
 
 
 def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
@@ -85,7 +83,7 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
 
     def look(frame: Any, event: str, _argument: object) -> None:
         nonlocal moment
-        if event in ("call", "return") and (frame.f_code.co_filename in OWN or frame.f_code in OWN_METHODS):
+        if event in ("call", "return") and frame.f_code.co_filename in OWN:
             moment -= 1
             if moment < 0:
                 sys.setprofile(None)
