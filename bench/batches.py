@@ -15,7 +15,7 @@ from bench.comparison import Comparison
 from bench.load import Workload
 from bench.servers import Cluster
 from ddb.errors import DdbError
-from ddb.state.commands import OPERATIONS_MAX
+from ddb.protocol.commands import OPERATIONS_MAX
 
 WRITERS = 3
 DURATION = 10  # times the `seconds` of the workload

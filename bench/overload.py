@@ -30,7 +30,7 @@ from bench.databases import etcd
 from bench.load import Result, Workload
 from bench.servers import REPOSITORY, Cluster
 from ddb import wire
-from ddb.state.commands import OPERATIONS_MAX
+from ddb.protocol.commands import OPERATIONS_MAX
 
 LOADS = {"scan": 64, "stale-scan": 64, "batch": 30, "batch-ttl": 30, "txn": 30, "forwarded": 30}
 """The number of clients of each load. `forwarded` sends the batches to the followers."""

@@ -25,7 +25,7 @@ from bench.programs import Programs, programs_in
 from bench.queue_turn import TIMEOUT_S, VALUE, connect
 from bench.rounds import await_quiet, in_turn
 from bench.servers import Cluster, run_command
-from ddb.state.queue_keys import DEAD, INFO, PRIORITY, place_of, queue_prefix
+from ddb.protocol.queue_keys import DEAD, INFO, PRIORITY, place_of, queue_prefix
 
 BATCH = 1000
 IDLE_WORKERS = 200

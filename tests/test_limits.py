@@ -22,11 +22,11 @@ from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits, unix_socket
 from ddb.net.server import AUTHENTICATION_TIMEOUT_S
 from ddb.process import parent, standard_error
-from ddb.protocol import foreign_fields, unknown_fields
+from ddb.protocol import commands, foreign_fields, queue_keys, unknown_fields
+from ddb.protocol.commands import SCAN_BYTES_MAX
 from ddb.security import credentials, joining
 from ddb.service import deadlines, handlers
-from ddb.state import commands, conditions, history, kv, leases, queue_keys, queues, sessions, users
-from ddb.state.commands import SCAN_BYTES_MAX
+from ddb.state import conditions, history, kv, leases, queues, sessions, users
 from ddb.storage import group_commit, sqlite_snapshot, sqlite_versions, versions
 from ddb.tools.cli import formats, undo
 from ddb.tools.cli.import_export import export_data, import_source

@@ -13,11 +13,11 @@ from ddb.activity.census import Census
 from ddb.activity.revision_times import UNKNOWN, RevisionTimes
 from ddb.activity.turns import Turns
 from ddb.errors import BadRequest
+from ddb.protocol.job_records import is_running, overdue_at, record_of
 from ddb.protocol.messages import Batch
-from ddb.state.job_records import is_running, overdue_at, record_of
+from ddb.protocol.queue_keys import DEAD, ITEM, LATER, QUEUES
+from ddb.protocol.recipe_lines import RECORD, ROOT
 from ddb.state.kv import Change, StateMachine
-from ddb.state.queue_keys import DEAD, ITEM, LATER, QUEUES
-from ddb.state.recipe_lines import RECORD, ROOT
 from ddb.state.table import CREATED, VALUE, Row
 from ddb.store import Store
 from ddb.util.age import ABSENT, Age

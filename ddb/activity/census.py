@@ -16,10 +16,10 @@ from functools import lru_cache
 from typing import Any, Final
 
 from ddb.activity.revision_times import RevisionTimes
+from ddb.protocol.queue_keys import CLAIM, DEAD, INFO, ITEM, LATER, PLACE_LENGTH, QUEUES, counted_by, folder_end, parse
+from ddb.protocol.recipe_lines import RECORD, ROOT
 from ddb.state.kv import Change
-from ddb.state.queue_keys import CLAIM, DEAD, INFO, ITEM, LATER, PLACE_LENGTH, QUEUES, counted_by, folder_end, parse
 from ddb.state.queues import info_in
-from ddb.state.recipe_lines import RECORD, ROOT
 from ddb.state.table import CREATED, VALUE, ReadableTable, Row
 
 FAILING_ATTEMPTS: Final = 3  # an item is *failing* from this attempt on, unless the attempt is its last

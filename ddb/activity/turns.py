@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from ddb.errors import CorruptStore
+from ddb.protocol.recipe_lines import CONTENDER, given_limit, holders_among
 from ddb.state.kv import Change
 from ddb.state.queue_numbers import counter_value
-from ddb.state.recipe_lines import CONTENDER, given_limit, holders_among
 from ddb.state.table import CREATED, ReadableTable
 
 

@@ -1,7 +1,7 @@
 """Checks for calls that are sent later: those of a pipeline, a transaction or a task, and the value of a lock.
 
 Such a call raises at once if its request can't be encoded, or if every node would refuse it. The checks are the node's
-own (wire.py, state/commands.py), so the two can't disagree. The call keeps a copy of its value, so the program may
+own (wire.py, protocol/commands.py), so the two can't disagree. The call keeps a copy of its value, so the program may
 reuse the original (originals.py).
 """
 
@@ -14,8 +14,8 @@ from ddb.client.originals import Originals
 from ddb.client.requests import explain
 from ddb.client.values import from_wire, json_copy, to_wire
 from ddb.errors import BadRequest, TooLarge
+from ddb.protocol.commands import ENTRY_BYTES_MAX, OPERATIONS_MAX, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
 from ddb.protocol.grammar import READS
-from ddb.state.commands import ENTRY_BYTES_MAX, OPERATIONS_MAX, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
 
 PLAIN_LENGTH_MAX: Final = ENTRY_BYTES_MAX // 8  # such a string fits even if each character needs an escape of 6 bytes
 PLAIN_NUMBER_MAX: Final = 1e300

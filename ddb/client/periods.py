@@ -12,7 +12,7 @@ Invariants, while the period stays the same and the leader's clock does not jump
 
 A *forced* run is outside these rules, and does not move the anchor.
 
-All moments are seconds since 1970 by the leader's clock. state/job_records.py defines the record.
+All moments are seconds since 1970 by the leader's clock. protocol/job_records.py defines the record.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from __future__ import annotations
 from typing import Final
 
 from ddb.errors import BadRequest
-from ddb.state.job_records import Record as Record
-from ddb.state.job_records import Result as Result
-from ddb.state.job_records import Run as Run
-from ddb.state.job_records import is_running as is_running
-from ddb.state.job_records import overdue_at as overdue_at
-from ddb.state.job_records import record_of as record_of
+from ddb.protocol.job_records import Record as Record
+from ddb.protocol.job_records import Result as Result
+from ddb.protocol.job_records import Run as Run
+from ddb.protocol.job_records import is_running as is_running
+from ddb.protocol.job_records import overdue_at as overdue_at
+from ddb.protocol.job_records import record_of as record_of
 
 EARLY: Final = 0.25  # a run may start this share of a period before it is due
 EVERY_S_MIN: Final = 0.001  # the leader's clock counts milliseconds

@@ -20,12 +20,12 @@ from typing import Any, Final
 
 from ddb.client.results import Item
 from ddb.errors import BadRequest, TooLarge
-from ddb.state.commands import PREFIX_BYTES_MAX
-from ddb.state.queue_keys import HUNG, QUEUES, escaped
-from ddb.state.recipe_lines import NUMBERED, given_limit
-from ddb.state.recipe_lines import RECORD as RECORD
-from ddb.state.recipe_lines import ROOT as ROOT
-from ddb.state.recipe_lines import limit_key as limit_key
+from ddb.protocol.commands import PREFIX_BYTES_MAX
+from ddb.protocol.queue_keys import HUNG, QUEUES, escaped
+from ddb.protocol.recipe_lines import NUMBERED, given_limit
+from ddb.protocol.recipe_lines import RECORD as RECORD
+from ddb.protocol.recipe_lines import ROOT as ROOT
+from ddb.protocol.recipe_lines import limit_key as limit_key
 from ddb.util.plural import plural
 
 ASKED: Final = "asked"  # after the prefix of a job: the key that each caller writes to learn the leader's time

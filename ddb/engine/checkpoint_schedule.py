@@ -20,8 +20,8 @@ from typing import Final
 
 from ddb.config import CheckpointPolicy
 from ddb.protocol.messages import Batch
+from ddb.protocol.queue_keys import QUEUES, folder_end
 from ddb.raft_state import RaftState
-from ddb.state.queue_keys import QUEUES, folder_end
 from ddb.store import Store
 
 # The checkpoint of a large file waits for this many bytes of log per byte of that file, within `policy.stretch_max`.

@@ -26,6 +26,7 @@ from ddb.engine.scrub import Scrubber
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import LEVEL_MIN
 from ddb.protocol.messages import Batch, Configuration, Message
 from ddb.protocol.phrases import LOST, WIPED
@@ -35,7 +36,6 @@ from ddb.raftlog import HELD_BYTES_MAX, RaftLog
 from ddb.replica.full_disks import WorkerBudget
 from ddb.replica.replica import Callbacks, Replica
 from ddb.replica.replica_state import ReplicaState
-from ddb.state.commands import prepare
 from ddb.state.history import History
 from ddb.state.kv import Change, StateMachine
 from ddb.storage import log_segment

@@ -40,13 +40,13 @@ from itertools import islice, takewhile
 from typing import Any, Final
 
 from ddb.errors import BadRequest, DdbError, Forbidden, NoLeader, Overloaded
+from ddb.protocol.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.protocol.grammar import Command, timed
 from ddb.protocol.messages import FreeSpace
 from ddb.protocol.request_size import SMALL_ROWS
 from ddb.protocol.waiter import Waiter
 from ddb.replica.reads import LEASES, LEASES_LARGE
 from ddb.replica.replica import Replica
-from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
 from ddb.util.plural import plural
 from ddb.wire import encode, splice

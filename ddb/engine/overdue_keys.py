@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from ddb.errors import Overloaded
+from ddb.protocol.commands import SCAN_BYTES_MAX
 from ddb.protocol.grammar import OP, RANGE, Command, conditions_in, is_sure_put, named_keys, with_parts
-from ddb.state.commands import SCAN_BYTES_MAX
 from ddb.state.expiry import BEHIND, has_ended
 from ddb.state.table import VALUE
 from ddb.store import PREFETCHED_AT_ONCE, Store

@@ -21,10 +21,10 @@ from ddb.engine.checkpoints import Checkpoints
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import DdbError, Overloaded, ReadOnly, Timeout
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import KEY
 from ddb.protocol.waiter import Continuation, Waiter
 from ddb.replica.replica import Replica
-from ddb.state.commands import prepare, prepare_read
 from ddb.state.table import REV, VALUE
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log

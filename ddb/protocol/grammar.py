@@ -1,6 +1,6 @@
 """The grammar of the log: which commands there are, how they nest, and from which feature level on.
 
-A *command* is a JSON array that begins with its name, such as `["put", "city", "Oslo"]`. state/commands.py builds one
+A *command* is a JSON array that begins with its name, such as `["put", "city", "Oslo"]`. commands.py builds one
 from a request. The method with its name applies it, in state/kv.py or state/queues.py.
 
 A *wrapper* is a command that ends with another command. An entry has each wrapper at most once, in this order:

@@ -26,7 +26,7 @@ class Action(enum.Enum):
     """The effect of an operation."""
 
     QUERY = enum.auto()  # it changes nothing that is replicated
-    WRITE = enum.auto()  # it becomes a command in the log (state/commands.py)
+    WRITE = enum.auto()  # it becomes a command in the log (commands.py)
     ADMINISTER = enum.auto()  # the leader changes the configuration, or transfers the leadership
 
 

@@ -17,13 +17,13 @@ from bisect import bisect_left
 from typing import Final
 
 from ddb.protocol.codec import decode_batch
+from ddb.protocol.commands import prefix_end
 from ddb.protocol.grammar import KEY, KEY_WRITES, ON_QUEUES, OP, RANGE, Command, unwrapped, with_parts
 from ddb.protocol.messages import Batch
+from ddb.protocol.queue_keys import queue_prefix
 from ddb.raft import Raft
 from ddb.raftlog import RaftLog
-from ddb.state.commands import prefix_end
 from ddb.state.kv import StateMachine
-from ddb.state.queue_keys import queue_prefix
 
 SETTLES: Final = "settles"
 """In the range of a count that only precedes the real read: that read's range. For a read that has none, it is a string

@@ -32,6 +32,7 @@ from typing import Final
 from ddb import wire
 from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Timeout
 from ddb.protocol import codec
+from ddb.protocol.commands import well_formed
 from ddb.protocol.grammar import (
     LEVELS,
     PLAIN_PUT_LENGTH,
@@ -55,7 +56,6 @@ from ddb.replica.in_doubt import Deadlines
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
 from ddb.replica.write_queue import Write, WriteQueue
-from ddb.state.commands import well_formed
 from ddb.state.kv import StateMachine
 from ddb.storage.ballast import BALLAST_BYTES
 from ddb.util.histogram import Histogram

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final
 
 from ddb.net.streams import Event, Stream
-from ddb.state.queue_keys import ItemKey
+from ddb.protocol.queue_keys import ItemKey
 from ddb.state.queues import Queues
 from ddb.wire import encode
 

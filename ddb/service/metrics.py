@@ -19,12 +19,12 @@ from ddb.net.client_connection import Responder
 from ddb.net.loop import Loop
 from ddb.net.responders import Tally
 from ddb.net.server import Server
+from ddb.protocol.queue_keys import QUEUES
+from ddb.protocol.recipe_lines import name_in
 from ddb.protocol.waiter import Continuation
 from ddb.service.status import Status
 from ddb.service.surveys import Surveys
 from ddb.service.watchers import Watchers
-from ddb.state.queue_keys import QUEUES
-from ddb.state.recipe_lines import name_in
 from ddb.tracing import prometheus
 from ddb.tracing.prometheus import Metric, label
 

@@ -12,15 +12,15 @@ from ddb.engine.engine import Engine
 from ddb.engine.overdue_keys import STANDS_FOR
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
 from ddb.net.client_connection import Responder
+from ddb.protocol.commands import is_brief, named_queue, prefix_end, prepare_read, whole
 from ddb.protocol.grammar import Command
+from ddb.protocol.recipe_lines import ROOT
 from ddb.protocol.waiter import Waiter
 from ddb.replica.in_doubt import SETTLES
 from ddb.replica.reads import NOTHING, USERS, Then
 from ddb.service.leader_requests import Forwarding
 from ddb.service.surveys import Surveys
-from ddb.state.commands import is_brief, named_queue, prefix_end, prepare_read, whole
 from ddb.state.history import prepare_history
-from ddb.state.recipe_lines import ROOT
 from ddb.state.table import VALUE
 
 # If the database has more keys than this, a worker thread counts the keys of a range. Counting this many on the event

@@ -11,11 +11,11 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.voters import MemberHealth, failures_survived, is_spare
 from ddb.engine.engine import Engine
 from ddb.net.loop import Loop
+from ddb.protocol.commands import whole
 from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Member
 from ddb.security.joining import is_exposed
 from ddb.service.watchers import Watchers
-from ddb.state.commands import whole
 from ddb.tracing.health import Health
 from ddb.util.version import __version__
 

@@ -16,8 +16,8 @@ from ddb.activity.census import JOBS
 from ddb.engine.engine import Engine
 from ddb.errors import CorruptStore, DdbError, NoLeader, Overloaded
 from ddb.net.loop import Loop
+from ddb.protocol.queue_keys import QUEUES
 from ddb.protocol.waiter import Waiter
-from ddb.state.queue_keys import QUEUES
 from ddb.util.age import Age
 
 SLICE_S: Final = 0.002

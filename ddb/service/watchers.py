@@ -24,13 +24,13 @@ from ddb import wire
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, ShuttingDown
 from ddb.net.client_connection import Responder
 from ddb.net.streams import STREAM_BYTES_MAX, Event, Stream
+from ddb.protocol.commands import prefix_end, prepare
 from ddb.protocol.grammar import Command
+from ddb.protocol.queue_keys import queue_prefix
 from ddb.replica.replica import Replica
 from ddb.service.history_index import HistoryIndex
 from ddb.service.idle_workers import IdleWorkers
-from ddb.state.commands import prefix_end, prepare
 from ddb.state.history import History, Page, Record, event, first_revision, key_range
-from ddb.state.queue_keys import queue_prefix
 
 log = logging.getLogger(__name__)
 

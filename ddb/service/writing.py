@@ -12,13 +12,13 @@ from ddb.net.client_connection import Responder
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
 from ddb.net.responders import attempt
+from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import LEVELS, QUEUE_REPAIR_LEVEL, Command, level_of, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
 from ddb.replica.reads import Reads, Then
 from ddb.replica.writes import NEEDS_UPGRADE, Writes
 from ddb.service.leader_requests import Forwarding
-from ddb.state.commands import prepare
 
 Request = dict[str, Any]
 

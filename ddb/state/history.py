@@ -30,9 +30,9 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
+from ddb.protocol.commands import SCAN_BYTES_MAX, prepare_read, whole
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
 from ddb.protocol.messages import Batch
-from ddb.state.commands import SCAN_BYTES_MAX, prepare_read, whole
 from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
 from ddb.state.kv import Change
 from ddb.state.queries import answer, get_reply

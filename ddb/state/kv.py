@@ -47,11 +47,11 @@ from ddb.protocol.grammar import (
     with_parts,
 )
 from ddb.protocol.messages import Batch
+from ddb.protocol.queue_keys import QUEUES, Write, folder_end, queue_prefix
 from ddb.state.conditions import TXN_ROWS_MAX, ConditionReader, holds
 from ddb.state.expiry import EXPIRED, LoggedClock, has_ended, ttl_field
 from ddb.state.leases import Leases, seconds
 from ddb.state.queries import answer, count_reply, scan_reply
-from ddb.state.queue_keys import QUEUES, Write, folder_end, queue_prefix
 from ddb.state.queues import NOT_FOUND, Queues
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from ddb.errors import invariant
+from ddb.protocol.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
-from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.state.expiry import ReadClock, ttl_field
 from ddb.state.table import VALUE, ReadableTable, Row
 from ddb.strict_json import encode_string, quote_string

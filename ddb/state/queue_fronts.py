@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Final
 
-from ddb.state.queue_keys import CLAIM, ITEM, ItemKey, folder_end, parse
+from ddb.protocol.queue_keys import CLAIM, ITEM, ItemKey, folder_end, parse
 from ddb.state.table import VALUE, ReadableTable
 
 READ_ROWS: Final = 32  # one query reads this many candidates, or fewer if their values exceed READ_BYTES

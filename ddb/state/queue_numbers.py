@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from ddb.protocol.commands import OPERATIONS_MAX, WHOLE_MAX
 from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
-from ddb.state.commands import OPERATIONS_MAX, WHOLE_MAX
-from ddb.state.queue_keys import ITEM, PRIORITY_MAX, TICKETS, folder_end, parse
+from ddb.protocol.queue_keys import ITEM, PRIORITY_MAX, TICKETS, folder_end, parse
 from ddb.state.table import VALUE, Row, Table
 
 JUMP_MAX: Final = WHOLE_MAX // 2  # a jump to a number above this is ignored, or one wrong put could use up all numbers

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from itertools import zip_longest
 from typing import Any
 
-from ddb.state.queue_keys import CLAIM, INFO, ITEM, WITH_VALUE, ItemKey, Write, counted_by, folder_of, parse
+from ddb.protocol.queue_keys import CLAIM, INFO, ITEM, WITH_VALUE, ItemKey, Write, counted_by, folder_of, parse
 
 
 class Intent(Enum):

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from ddb.state.queue_keys import CLAIM, PRIORITY, PRIORITY_MAX, ItemKey, folder_end, parse, place_of
+from ddb.protocol.queue_keys import CLAIM, PRIORITY, PRIORITY_MAX, ItemKey, folder_end, parse, place_of
 from ddb.state.table import ReadableTable
 
 FOLDERS_MAX: Final = 1000  # with more folders in use, the one that was read first is forgotten

@@ -1,7 +1,7 @@
 """Queues: which number an item gets, which item a worker gets, and what becomes of an item whose attempt fails.
 
-Items are ordinary keys (queue_keys.py). The method with a command's name decides which of them to write, and kv.py
-writes them. docs/queues.md draws the states of an item.
+Items are ordinary keys (protocol/queue_keys.py). The method with a command's name decides which of them to write, and
+kv.py writes them. docs/queues.md draws the states of an item.
 
 Invariants:
 - A take gets the free item with the lowest priority and number.
@@ -19,12 +19,9 @@ from heapq import merge
 from typing import Any, Final, NamedTuple
 
 from ddb.errors import BadRequest
+from ddb.protocol.commands import milliseconds
 from ddb.protocol.grammar import QUEUE_LEVEL, QUEUE_REPAIR_LEVEL, Command
-from ddb.state.commands import milliseconds
-from ddb.state.expiry import LoggedClock, was_ttl_used
-from ddb.state.leases import Leases
-from ddb.state.queue_fronts import Fronts
-from ddb.state.queue_keys import (
+from ddb.protocol.queue_keys import (
     CLAIM,
     DEAD,
     INFO,
@@ -41,6 +38,9 @@ from ddb.state.queue_keys import (
     parse,
     place_of,
 )
+from ddb.state.expiry import LoggedClock, was_ttl_used
+from ddb.state.leases import Leases
+from ddb.state.queue_fronts import Fronts
 from ddb.state.queue_numbers import Numbers, counter_value
 from ddb.state.queue_orders import completing, dropping, getting, moving
 from ddb.state.queue_priorities import Priorities

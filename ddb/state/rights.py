@@ -19,10 +19,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from ddb.errors import Forbidden
+from ddb.protocol.commands import prefix_end
 from ddb.protocol.grammar import KEY, ON_QUEUES, OP, Command, is_sure_put
 from ddb.protocol.operations import OPERATIONS, Who
-from ddb.state.commands import prefix_end
-from ddb.state.queue_keys import queue_prefix
+from ddb.protocol.queue_keys import queue_prefix
 
 READ: Final = "r"
 WRITE: Final = "rw"

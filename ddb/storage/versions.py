@@ -23,8 +23,8 @@ from typing import Final
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import CorruptStore
+from ddb.protocol.recipe_lines import ROOT
 from ddb.state.history import NOT_KEPT, RECORD_AT, RECORD_KEY, RECORD_REV, VERSIONS_MAX, Page, Record, within
-from ddb.state.recipe_lines import ROOT
 from ddb.state.table import ENDS, VALUE
 from ddb.storage import version_gaps
 from ddb.storage.fair_shares import fitting

@@ -1,4 +1,4 @@
-// Reads locks, queues and jobs from their keys (client/recipe_keys.py, state/queue_keys.py and client/periods.py).
+// Reads locks, queues and jobs from their keys (client/recipe_keys.py, protocol/queue_keys.py and client/periods.py).
 //
 // Each list is a generator of rows in the order of their keys, from the key `start` on. A row has that `key`, and a
 // function `read` for its details, so only the rows that are shown cost more than a scan. Nothing here writes, and

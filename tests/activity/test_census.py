@@ -7,7 +7,7 @@ import pytest
 
 from ddb.activity import census
 from ddb.activity.revision_times import RevisionTimes
-from ddb.state.queue_keys import CLAIM, INFO, ITEM, info_from, parse
+from ddb.protocol.queue_keys import CLAIM, INFO, ITEM, info_from, parse
 from ddb.state.table import CREATED, VALUE
 from ddb.wire import decode_value, encode
 from tests.support.proving import few

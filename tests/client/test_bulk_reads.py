@@ -12,7 +12,7 @@ import pytest
 import ddb
 from ddb import errors, wire
 from ddb.client import results
-from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT
+from ddb.protocol.commands import SCAN_BYTES_MAX, SCAN_LIMIT
 from tests.support.either_client import client_of
 from tests.support.fake_server import WATCH_HEAD, FakeServer, frames
 from tests.support.harness import Cluster, wait

@@ -13,7 +13,7 @@ from ddb import errors
 from ddb.client import recipe_keys
 from ddb.client.aio import client as aio_client
 from ddb.client.generated.client import Client
-from ddb.state.commands import KEY_BYTES_MAX
+from ddb.protocol.commands import KEY_BYTES_MAX
 
 NOBODY = "127.0.0.1:1"
 

@@ -23,11 +23,11 @@ import pytest
 from ddb.client.generated.client import connect
 from ddb.client.results import IncrResult
 from ddb.errors import DdbError
+from ddb.protocol.commands import WRITES
 from ddb.protocol.grammar import REMOVALS
 from ddb.protocol.operations import OPERATIONS
 from ddb.registry import Registry
 from ddb.replica.full_disks import BEGIN_WORK
-from ddb.state.commands import WRITES
 from ddb.tools.cli import main
 from tests.support.harness import Cluster, NodeServer, Server
 from tests.support.operations import Given, Place, Reply, Row, table

@@ -19,9 +19,9 @@ from ddb.net.client_connection import Responder
 from ddb.net.connection import PEER_FRAME_BYTES_MAX
 from ddb.net.limits import Limits
 from ddb.protocol.codec import decode_batch, encode_batch, encode_message
+from ddb.protocol.commands import prepare
 from ddb.protocol.messages import ElectionRequest, Forward, ForwardReply, Role
 from ddb.replica.writes import _ForwardedGroup
-from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tools.verify import hostile_values

@@ -20,8 +20,8 @@ from ddb.engine.key_expiry import KeyExpiry
 from ddb.errors import CorruptStore, InvariantError, Overloaded, ReadOnly, StartupError
 from ddb.protocol.codec import encode_batch, encode_config
 from ddb.protocol.messages import Configuration, FreeSpace
+from ddb.protocol.queue_keys import QUEUES
 from ddb.service.watchers import Watchers
-from ddb.state.queue_keys import QUEUES
 from ddb.storage import sqlite_snapshot
 from ddb.store import REPLAY_PAUSE_FACTOR, Store
 from ddb.tools.sim.disk import SimDisk, sqlite_error

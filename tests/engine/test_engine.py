@@ -12,9 +12,9 @@ from ddb.engine.backup_copy import KEPT_S
 from ddb.engine.engine import Engine, recovered_log
 from ddb.engine.missing_files import WIPED
 from ddb.errors import CorruptLog, CorruptStore, Fatal
+from ddb.protocol.commands import prepare_read
 from ddb.protocol.messages import AppendReply, DiskFull, FreeSpace, InstallSnapshot, SnapshotRequest
 from ddb.raft_losses import LOST
-from ddb.state.commands import prepare_read
 from ddb.state.history import prepare_history
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log

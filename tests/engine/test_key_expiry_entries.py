@@ -12,10 +12,10 @@ from ddb.engine import checkpoint_schedule, key_expiry, overdue_keys
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.errors import CorruptStore
 from ddb.protocol.codec import encode_batch, encode_config
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import LEVELS, has_ttl, is_sure_put
 from ddb.protocol.messages import FreeSpace
 from ddb.replica.write_queue import Write
-from ddb.state.commands import prepare, prepare_read
 from ddb.state.kv import StateMachine
 from ddb.store import Store
 from ddb.tools.sim.disk import SimDisk

@@ -4,7 +4,7 @@ import pytest
 
 from ddb.engine import lease_expiry
 from ddb.errors import BadRequest
-from ddb.state.commands import prepare
+from ddb.protocol.commands import prepare
 from tests.support.lease_cluster import LeaseCluster
 from tests.support.replica_cluster import Asked, ReplicaCluster
 

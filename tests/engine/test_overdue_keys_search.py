@@ -7,8 +7,8 @@ import pytest
 
 from ddb.engine import overdue_keys
 from ddb.errors import Overloaded
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import READS
-from ddb.state.commands import prepare, prepare_read
 from ddb.state.table import checksum
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.store import Store

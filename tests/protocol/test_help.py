@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from ddb.errors import BadRequest
+from ddb.protocol.commands import prepare
 from ddb.protocol.help import Help, as_text
 from ddb.protocol.operations import OPERATIONS, REGISTRY_OPERATIONS, REGISTRY_TOPICS, TOPICS, Action, Topics
-from ddb.state.commands import prepare
 
 
 def test_help_has_every_operation_that_a_client_may_use() -> None:

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from ddb.errors import Forbidden
+from ddb.protocol.commands import WRITES
 from ddb.protocol.grammar import LEVELS
 from ddb.protocol.operations import OPERATIONS, Action, Operation, Ordering, Retry, Who, properties
-from ddb.state.commands import WRITES
 from ddb.state.rights import Rights
 from tests.support.processes import REPOSITORY, environment
 from tests.support.secured import Talk, add_user, secured

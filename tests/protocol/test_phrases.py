@@ -10,9 +10,9 @@ from ddb.client.requests import IN_PYTHON
 from ddb.errors import BadRequest
 from ddb.net.client_connection import PLAIN_REFUSED
 from ddb.protocol import phrases
+from ddb.protocol.commands import prepare
 from ddb.replica.writes import NEEDS_UPGRADE
 from ddb.service.authentication import NEW
-from ddb.state.commands import prepare
 from tests.support.processes import REPOSITORY
 
 RELEASED = {

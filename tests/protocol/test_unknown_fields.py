@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from ddb.errors import BadRequest
+from ddb.protocol.commands import prepare
 from ddb.protocol.operations import OPERATIONS
 from ddb.protocol.unknown_fields import UNKNOWN_MAX, check_unknown
-from ddb.state.commands import prepare
 
 PUT = {"op": "put", "key": "a", "value": 1}
 INCR = {"op": "incr", "key": "a"}

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from ddb.config import Bounds
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import LEVELS
 from ddb.protocol.request_size import ROW_BYTES, SMALL_ROWS, rows_touched
 from ddb.replica.fair_queue import FairQueue
-from ddb.state.commands import prepare, prepare_read
 from tests.support.proving import few
 from tests.support.replica_cluster import Asked, ReplicaCluster
 

@@ -3,9 +3,9 @@
 import pytest
 
 from ddb.protocol.messages import FreeSpace
+from ddb.protocol.queue_keys import CLAIM, ITEM, place_of, queue_prefix
 from ddb.replica.full_disks import PATIENCE_S, PAUSE_SHARE, SPENT_SHARE, WorkerBudget, space_needed
 from ddb.replica.replica_state import DISK_REPORT_S
-from ddb.state.queue_keys import CLAIM, ITEM, place_of, queue_prefix
 
 NAME = 'a/"b"\\🌊'
 CLAIM_KEY, ITEM_KEY = (queue_prefix(NAME) + folder + place_of(100, 1) for folder in (CLAIM, ITEM))

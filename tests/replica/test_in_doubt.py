@@ -2,10 +2,10 @@
 
 import pytest
 
+from ddb.protocol.commands import prepare_read
 from ddb.protocol.grammar import LEVELS
 from ddb.replica.in_doubt import SETTLES
 from ddb.replica.reads import IN_DOUBT, LEASES, LEASES_LARGE, NOTHING, USERS
-from ddb.state.commands import prepare_read
 from ddb.state.history import prepare_history
 from tests.support.replica_cluster import Asked, ReplicaCluster
 

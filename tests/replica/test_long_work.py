@@ -6,9 +6,9 @@ import math
 import pytest
 
 from ddb.config import Timing
+from ddb.protocol.commands import OPERATIONS_MAX, PROGRESS_PARTS, prepare
 from ddb.protocol.grammar import LEVELS
 from ddb.replica import writes
-from ddb.state.commands import OPERATIONS_MAX, PROGRESS_PARTS, prepare
 from ddb.tracing.observer import hook
 from tests.support.replica_cluster import ReplicaCluster
 

@@ -6,10 +6,10 @@ import pytest
 
 from ddb.config import Bounds
 from ddb.errors import BadRequest, CorruptStore
+from ddb.protocol.commands import prepare_read
 from ddb.protocol.messages import Append, ReadRequest
 from ddb.protocol.request_size import ROW_BYTES, SMALL_ROWS
 from ddb.replica.reads import BUSY_S, GETS_PER_TIME_CHECK, LARGE_REPLY_BYTES, LEASES_LARGE, SLOW_S, TURN_S
-from ddb.state.commands import prepare_read
 from ddb.state.expiry import BEHIND
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable

@@ -17,6 +17,7 @@ from ddb import wire
 from ddb.election import Bully
 from ddb.errors import BadRequest, CorruptStore
 from ddb.protocol.codec import decode_message, encode_batch, encode_message
+from ddb.protocol.commands import prepare_read
 from ddb.protocol.messages import (
     Append,
     AppendReply,
@@ -35,7 +36,6 @@ from ddb.protocol.messages import (
 from ddb.raft import Raft
 from ddb.raftlog import RaftLog
 from ddb.replica.writes import NOT_DONE
-from ddb.state.commands import prepare_read
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.invariants import DIGEST, MAJORITY

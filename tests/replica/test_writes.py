@@ -8,13 +8,13 @@ import pytest
 from ddb import wire
 from ddb.config import Bounds, Timing
 from ddb.errors import BadRequest
+from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import EXPIRY_LEVEL, LEVELS, LIMITS_LEVEL, OP, QUEUE_LEVEL
 from ddb.protocol.messages import DiskFull, Forward, ForwardReply, FreeSpace
 from ddb.protocol.request_size import LONG_BYTES, ROW_BYTES, SMALL_ROWS
 from ddb.replica.full_disks import PATIENCE_S, SPENT_SHARE, WorkerBudget
 from ddb.replica.replica_state import DISK_REPORT_S
 from ddb.replica.writes import NOT_DONE, Writes
-from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tracing.observer import hook

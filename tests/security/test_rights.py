@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from ddb import wire
 from ddb.errors import DdbError, Forbidden
 from ddb.protocol import codec
+from ddb.protocol.commands import WRITES, prepare
 from ddb.protocol.grammar import Command
 from ddb.protocol.messages import Batch
-from ddb.state.commands import WRITES, prepare
 from ddb.state.kv import StateMachine
 from ddb.state.rights import Range, Rights, needs
 from ddb.state.system_records import SystemRecords

@@ -10,10 +10,10 @@ import pytest
 
 from ddb.config import Bounds
 from ddb.errors import Overloaded
+from ddb.protocol.commands import prepare
 from ddb.replica.running_clock import RunningClock
 from ddb.replica.writes import Writes
 from ddb.state import leases, sessions
-from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
 from ddb.state.leases import Leases
 from ddb.state.sessions import Sessions

@@ -4,8 +4,8 @@ import pytest
 
 from ddb.errors import BadRequest, Forbidden
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare, prepare_read, well_formed
 from ddb.protocol.grammar import at_level, has_ttl, is_sure_put, level_of, timed, unwrapped
-from ddb.state.commands import prepare, prepare_read, well_formed
 from ddb.state.history import History, prepare_history
 from ddb.state.rights import Rights
 from ddb.wire import decode

@@ -9,7 +9,7 @@ import pytest
 
 from ddb.errors import BadRequest
 from ddb.protocol.codec import encode_batch
-from ddb.state.commands import prepare
+from ddb.protocol.commands import prepare
 from ddb.state.kv import Change
 from ddb.state.system_records import SystemRecords
 from tests.support.proving import few

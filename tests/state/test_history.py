@@ -16,10 +16,11 @@ from hypothesis import strategies as st
 from ddb import wire
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
+from ddb.protocol import commands
+from ddb.protocol.commands import prepare_read
 from ddb.protocol.messages import Batch
 from ddb.service.watchers import prepare_watch
-from ddb.state import commands, history
-from ddb.state.commands import prepare_read
+from ddb.state import history
 from ddb.state.history import CHANGE_BYTES, History, Record, prepare_history
 from ddb.state.kv import StateMachine
 from ddb.state.queries import answer

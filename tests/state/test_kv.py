@@ -12,13 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb.errors import BadRequest, CorruptStore, InvariantError, TooLarge
-from ddb.protocol import grammar
+from ddb.protocol import commands, grammar
 from ddb.protocol.codec import decode_batch
+from ddb.protocol.commands import prefix_end, prepare, prepare_read
 from ddb.protocol.grammar import written_keys
 from ddb.protocol.messages import Batch, Configuration
 from ddb.protocol.request_size import MANY_ROWS, rows_touched
-from ddb.state import commands, kv, queries
-from ddb.state.commands import prefix_end, prepare, prepare_read
+from ddb.state import kv, queries
 from ddb.state.conditions import ConditionReader, holds
 from ddb.state.kv import StateMachine
 from ddb.state.table import checksum

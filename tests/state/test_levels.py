@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from ddb.errors import TooLarge
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare, well_formed
 from ddb.protocol.grammar import at_level
 from ddb.state import kv, sessions
-from ddb.state.commands import prepare, well_formed
 from ddb.state.conditions import COMPARED_BYTES_MAX
 from ddb.wire import decode, decode_trusted
 from tests.support.proving import examples

@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from ddb.errors import BadRequest, TooLarge
+from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import removes
+from ddb.protocol.queue_keys import ItemKey, info_from, parse
 from ddb.state import kv, queue_fronts, queues
-from ddb.state.commands import prepare
-from ddb.state.queue_keys import ItemKey, info_from, parse
 from ddb.state.table import VALUE
 from ddb.tools.verify import hostile_values
 from ddb.wire import decode, decode_value

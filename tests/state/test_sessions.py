@@ -15,8 +15,8 @@ from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Exchange, Failed
 from ddb.errors import BadRequest
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare, well_formed
 from ddb.state import sessions
-from ddb.state.commands import prepare, well_formed
 from ddb.wire import decode, decode_trusted, encode
 from tests.support.proving import examples
 from tests.support.state_machines import MemoryMachine, batch_of, whole_digest

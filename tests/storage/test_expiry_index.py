@@ -8,8 +8,8 @@ import pytest
 
 from ddb.errors import CorruptStore
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import timed
-from ddb.state.commands import prepare
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.state.table import ENDS

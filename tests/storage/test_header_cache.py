@@ -7,8 +7,8 @@ import random
 import pytest
 
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import overwritten_keys, written_keys
-from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
 from ddb.storage.header_cache import HeaderCache
 from ddb.store import Store

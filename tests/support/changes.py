@@ -7,9 +7,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from ddb.protocol import commands
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.messages import Batch
-from ddb.state import commands
 from tests.support import hostile_data
 
 KEYS = ("a", "ab", 'ab"\\\n', "b", "é")

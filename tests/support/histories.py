@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from ddb.protocol import commands
 from ddb.protocol.grammar import READS
-from ddb.state import commands, kv, queries
+from ddb.state import kv, queries
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tools.verify.history import Operation, Outcome
 from tests.support.state_machines import batch_of

@@ -1,9 +1,9 @@
 """A state machine with one queue. The test supplies the leader's clock readings."""
 
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare, well_formed
 from ddb.protocol.grammar import at_level, timed, unwrapped
-from ddb.state.commands import prepare, well_formed
-from ddb.state.queue_keys import parse, place_of, queue_prefix
+from ddb.protocol.queue_keys import parse, place_of, queue_prefix
 from ddb.state.table import ENDS
 from ddb.wire import decode, decode_value
 from tests.support.state_machines import MemoryMachine, whole_digest

@@ -16,11 +16,11 @@ from ddb import wire
 from ddb.config import Bounds
 from ddb.errors import DdbError
 from ddb.protocol import codec
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.messages import Configuration, Member, Message
 from ddb.raftlog import RaftLog
 from ddb.replica.replica import Callbacks, Replica
 from ddb.replica.replica_state import ReplicaState
-from ddb.state.commands import prepare, prepare_read
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.raft_net import Disk, Net, Peer, Ticket

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from ddb.election import Bully
 from ddb.protocol.codec import decode_batch, encode_batch
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import (
     Append,
@@ -21,7 +22,6 @@ from ddb.raft import Raft
 from ddb.raftlog import RaftLog
 from ddb.replica.replica import Callbacks, Replica
 from ddb.replica.replica_state import ReplicaState
-from ddb.state.commands import prepare, prepare_read
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import READS
 from ddb.protocol.messages import Batch
-from ddb.state.commands import prepare, prepare_read
 from ddb.state.kv import StateMachine
 from ddb.state.queries import answer
 from ddb.state.system_records import SystemRecords, record_checksum

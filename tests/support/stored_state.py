@@ -2,8 +2,8 @@
 
 from ddb.config import CheckpointPolicy
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import timed
-from ddb.state.commands import prepare
 from ddb.state.history import History, prepare_history
 from ddb.state.kv import StateMachine
 from ddb.store import Store

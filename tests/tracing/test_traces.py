@@ -11,8 +11,8 @@ import pytest
 
 from ddb.config import Timing
 from ddb.errors import DdbError
+from ddb.protocol.commands import prepare
 from ddb.protocol.messages import VoteRequest
-from ddb.state.commands import prepare
 from ddb.tracing.faults import FILE, HEAL_S, Faults
 from ddb.tracing.traces import EVENTS_A_SECOND, RECORD_S
 from tests.support.simulated import Simulated

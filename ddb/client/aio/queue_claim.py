@@ -14,7 +14,7 @@ from ddb.client.results import Item
 from ddb.client.retrying import may_pass
 from ddb.client.runtime.aio import Background, sleep
 from ddb.errors import DdbError
-from ddb.state.queue_keys import PLACE_LENGTH, number_of
+from ddb.protocol.queue_keys import PLACE_LENGTH, number_of
 
 _log = logging.getLogger("ddb.client")
 
@@ -35,7 +35,7 @@ class Claim(NamedTuple):
 
     @property
     def place(self) -> str:
-        """The end of all the item's keys (state/queue_keys.py)."""
+        """The end of all the item's keys (protocol/queue_keys.py)."""
         return self.key[-PLACE_LENGTH:]
 
 

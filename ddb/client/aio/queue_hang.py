@@ -20,7 +20,7 @@ from ddb.client.recipe_keys import whoami
 from ddb.client.retrying import may_pass
 from ddb.client.runtime.aio import Background
 from ddb.errors import DdbError
-from ddb.state.queue_keys import HUNG, INFO, info_from
+from ddb.protocol.queue_keys import HUNG, INFO, info_from
 
 TTL_S: Final = 10.0
 

@@ -20,8 +20,8 @@ from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import from_wire
 from ddb.errors import BadRequest, LockLost, NotInTime
-from ddb.state.commands import TTL_MS_MAX, WHOLE_MAX
-from ddb.state.queue_keys import (
+from ddb.protocol.commands import TTL_MS_MAX, WHOLE_MAX
+from ddb.protocol.queue_keys import (
     CLAIM,
     ITEM,
     PLACE_LENGTH,

@@ -31,7 +31,7 @@ from ddb.client.runtime.runner import CutShort
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
-from ddb.state.queue_keys import (
+from ddb.protocol.queue_keys import (
     DEAD,
     INFO,
     ITEM,

@@ -33,7 +33,7 @@ from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Conflict, DdbError, OutcomeUnknown, TooLarge
 from ddb.protocol.phrases import TRY_AGAIN
-from ddb.state.queue_keys import PRIORITY
+from ddb.protocol.queue_keys import PRIORITY
 from ddb.util import real_time as time
 from ddb.util.clock import now
 from ddb.util.plural import plural

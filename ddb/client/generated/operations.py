@@ -30,7 +30,7 @@ from ddb.client.transport.connections import Connections
 from ddb.client.transport.timeouts import countdown
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
-from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
+from ddb.protocol.commands import SCAN_LIMIT_MAX, prefix_end
 
 T = TypeVar("T")
 Page = TypeVar("Page", ScanResult, Columns)

@@ -39,7 +39,7 @@ from ddb.client.runtime.runner import Runner
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, DdbError, LockLost, SessionExpired
-from ddb.state.commands import NOTE_LENGTH_MAX, traceback_end
+from ddb.protocol.commands import NOTE_LENGTH_MAX, traceback_end
 
 _log = logging.getLogger("ddb.client")
 FINISH_WRITES: Final = 2  # the transaction that completes an item needs at most this many operations for that

@@ -32,7 +32,7 @@ from ddb.client.transport.routing import failover_s
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countdown
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
-from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
+from ddb.protocol.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.util import real_time as time
 from ddb.util.clock import now
 

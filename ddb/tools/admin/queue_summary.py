@@ -1,4 +1,4 @@
-"""Reads the state of queues and of their items (state/queue_keys.py), for `ddb queue` and `ddb doctor`.
+"""Reads the state of queues and of their items (protocol/queue_keys.py), for `ddb queue` and `ddb doctor`.
 
 The nodes keep the counts (activity/census.py). The reads of items are not one snapshot: an item that changes its state
 meanwhile may be missed, or listed twice.
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.errors import BadRequest, Overloaded
-from ddb.state.queue_keys import (
+from ddb.protocol.queue_keys import (
     CLAIM,
     DEAD,
     HUNG,

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from ddb.client.generated.client import Client
 from ddb.errors import DdbError
-from ddb.state.queue_keys import folder_end
-from ddb.state.recipe_lines import ROOT, name_in
+from ddb.protocol.queue_keys import folder_end
+from ddb.protocol.recipe_lines import ROOT, name_in
 from ddb.state.rights import Rights
 
 PAGE_KEYS: Final = 32  # a longer page would mostly hold further keys of the same recipe

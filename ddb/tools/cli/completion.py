@@ -21,8 +21,8 @@ from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client, connect
 from ddb.client.recipe_keys import ROOT
 from ddb.errors import DdbError
-from ddb.state.commands import prefix_end
-from ddb.state.queue_keys import escaped
+from ddb.protocol.commands import prefix_end
+from ddb.protocol.queue_keys import escaped
 from ddb.tools.cli.arguments import (
     COMMANDS,
     CREDENTIALS,

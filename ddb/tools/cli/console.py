@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 OK, ERROR, USAGE, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE = 0, 1, 2, 3, 4, 5, 130, 141
 
 INPUT_BYTES_MAX: Final = 256 << 20  # input that is parsed may be much longer than any request that comes of it
-VALUE_BYTES_MAX: Final = 16 << 20  # no node stores more in one write (state/commands.py)
+VALUE_BYTES_MAX: Final = 16 << 20  # no node stores more in one write (protocol/commands.py)
 ANSWER_CHARACTERS_MAX: Final = 4096
 _LIKE_JSON: Final = re.compile(r'\s*([{["\d-]|true|false|null)')
 _FOR_PYTHON: Final = re.compile(r" In Python, pass `\S+` to `connect`[^.]*\.")  # the client's advice to programs

@@ -45,7 +45,7 @@ from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 
-_RECIPES: Final = "ddb/"  # as in state/recipe_lines.py, whose import would slow the start of these commands
+_RECIPES: Final = "ddb/"  # as in protocol/recipe_lines.py, whose import would slow the start of these commands
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
 _KEYS: Final = "a key, or - (standard input) or @FILE to read one key per line, quoted as in scan output"
 _ITEM: Final = ("key", "value", "rev", "created", "version")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from ddb.client.generated.client import Client
-from ddb.state.recipe_lines import ROOT
+from ddb.protocol.recipe_lines import ROOT
 from ddb.tools.admin.recipes import readable
 from ddb.tools.cli.console import complain
 

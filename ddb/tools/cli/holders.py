@@ -17,7 +17,7 @@ from ddb.client.recipe_keys import limit_of, line_of
 from ddb.client.results import Item
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Forbidden
-from ddb.state.recipe_lines import holders_among
+from ddb.protocol.recipe_lines import holders_among
 from ddb.tools.admin.recipes import briefly, prefixes
 from ddb.tools.cli.arguments import Action, Argument, command, options_of, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm

@@ -21,7 +21,7 @@ from ddb.client.generated.client import Client
 from ddb.client.generated.locks import Election, Lock
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
-from ddb.state.commands import TTL_MS_MAX
+from ddb.protocol.commands import TTL_MS_MAX
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Action, Argument, command, options_of, positive, utf8
 from ddb.tools.cli.console import (

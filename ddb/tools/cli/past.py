@@ -17,8 +17,8 @@ from typing import Any
 from ddb import wire
 from ddb.client.bare import Sender
 from ddb.errors import Compacted, Forbidden
+from ddb.protocol.recipe_lines import ROOT
 from ddb.state.history import VERSIONS_MAX
-from ddb.state.recipe_lines import ROOT
 from ddb.tools.cli import calls
 from ddb.tools.cli.advice import command_line
 

@@ -8,7 +8,7 @@ from ddb.client.generated.client import Client
 from ddb.errors import BadRequest
 from ddb.protocol.grammar import LEVEL_MIN
 from ddb.protocol.phrases import UPGRADE
-from ddb.state.queue_keys import LATER, parse
+from ddb.protocol.queue_keys import LATER, parse
 
 
 def require_upgraded(client: Client) -> None:

@@ -26,7 +26,7 @@ from typing import Final
 from ddb.client.generated.queues import Task
 from ddb.client.job_endings import ENDING
 from ddb.client.values import to_wire
-from ddb.state.commands import TRACEBACK_BYTES_MAX
+from ddb.protocol.commands import TRACEBACK_BYTES_MAX
 from ddb.tools.cli.console import OK, complain
 from ddb.tools.cli.formats import as_variables, raw_bytes
 from ddb.tools.cli.job import KILLED, OF_SIGNAL, Job

@@ -17,8 +17,8 @@ from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
 from ddb.client.values import from_wire
 from ddb.errors import DdbError
-from ddb.state.commands import WHOLE_MAX
-from ddb.state.queue_keys import PRIORITY, PRIORITY_MAX
+from ddb.protocol.commands import WHOLE_MAX
+from ddb.protocol.queue_keys import PRIORITY, PRIORITY_MAX
 from ddb.tools.admin import queue_summary, recipes
 from ddb.tools.admin.queue_summary import ADVISED_ITEMS_MAX, Summary
 from ddb.tools.cli import console

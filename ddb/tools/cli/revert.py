@@ -9,7 +9,7 @@ import argparse
 import time
 
 from ddb.client.generated.client import Client
-from ddb.state.recipe_lines import ROOT
+from ddb.protocol.recipe_lines import ROOT
 from ddb.tools.cli import calls, undo
 from ddb.tools.cli.advice import command_line
 from ddb.tools.cli.arguments import Argument, command, revision, utf8

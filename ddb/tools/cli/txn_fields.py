@@ -13,10 +13,10 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
+from ddb.protocol.commands import CONDITION_FIELDS, NESTED_FIELDS, OPERATION_FIELDS, SUBJECTS
 from ddb.protocol.foreign_fields import ddb_word
 from ddb.protocol.operations import OPERATIONS, SESSION_FIELDS
 from ddb.protocol.spelling import near_miss, suggestion
-from ddb.state.commands import CONDITION_FIELDS, NESTED_FIELDS, OPERATION_FIELDS, SUBJECTS
 from ddb.tools.cli.console import UsageError, parse_json, printable_json
 
 BRANCHES: Final = ("then", "else")

@@ -28,9 +28,9 @@ from ddb import wire
 from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
-from ddb.state.commands import OPERATIONS_MAX, WHOLE_MAX
+from ddb.protocol.commands import OPERATIONS_MAX, WHOLE_MAX
+from ddb.protocol.queue_keys import QUEUES
 from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
-from ddb.state.queue_keys import QUEUES
 from ddb.tools.cli.advice import command_line, option
 from ddb.tools.cli.arguments import Argument, command, utf8
 from ddb.tools.cli.changes import history_pages

@@ -26,7 +26,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
 from ddb.errors import DdbError
-from ddb.state.queue_keys import INFO, QUEUES, WITH_VALUE, counted_by, folder_of, parse
+from ddb.protocol.queue_keys import INFO, QUEUES, WITH_VALUE, counted_by, folder_of, parse
 from ddb.state.queue_orders import Intent, intent_of
 from ddb.tools.cli.queue_items import is_delayed
 

@@ -10,9 +10,9 @@ from typing import Any, Final
 from ddb.client.generated.client import Client
 from ddb.client.transport.servers import OF_REGISTRY, VARIABLE
 from ddb.errors import DdbError
+from ddb.protocol.commands import PREFIXES_MAX
+from ddb.protocol.recipe_lines import ROOT
 from ddb.security.credentials import Credentials, hash_token, new_token
-from ddb.state.commands import PREFIXES_MAX
-from ddb.state.recipe_lines import ROOT
 from ddb.state.rights import Rights
 from ddb.tools.cli.arguments import Action, Argument, command, options_of, servers_in, utf8
 from ddb.tools.cli.console import (

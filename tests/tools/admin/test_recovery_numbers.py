@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb.state.queue_keys import TICKETS, queue_prefix
+from ddb.protocol.queue_keys import TICKETS, queue_prefix
 from ddb.tools.admin.recovery import Recovery, restore
 from tests.support.restoring import FILE, Operator, saved, started
 from tests.support.simulated import Simulated

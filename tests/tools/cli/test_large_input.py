@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from ddb.state.commands import ENTRY_BYTES_MAX
+from ddb.protocol.commands import ENTRY_BYTES_MAX
 from ddb.tools.cli import console
 from tests.support.processes import ddb, environment
 

@@ -12,8 +12,8 @@ import pytest
 
 from ddb import wire
 from ddb.protocol.codec import encode_batch
+from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import timed
-from ddb.state.commands import prepare, prepare_read
 from ddb.storage import sqlite_versions, version_gaps, versions
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli import main, past

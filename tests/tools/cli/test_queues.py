@@ -11,8 +11,8 @@ import sys
 import pytest
 
 import ddb
+from ddb.protocol.queue_keys import TICKETS, queue_prefix
 from ddb.security.credentials import Credentials, hash_token
-from ddb.state.queue_keys import TICKETS, queue_prefix
 from ddb.tools.admin import queue_summary
 from ddb.tools.cli import queues
 from ddb.tools.cli.completion import offers

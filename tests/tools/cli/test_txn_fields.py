@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb.client.generated.client import Client
-from ddb.state.commands import NESTED_FIELDS, OPERATION_FIELDS
+from ddb.protocol.commands import NESTED_FIELDS, OPERATION_FIELDS
 from ddb.tools.cli import main, txn_fields
 
 PUT = '{"op":"put","key":"owner","value":"bob"}'

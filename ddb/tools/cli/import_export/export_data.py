@@ -27,7 +27,7 @@ from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.client.requests import next_page
 from ddb.errors import BadRequest, Compacted, TooLarge
-from ddb.state.commands import KEY_BYTES_MAX
+from ddb.protocol.commands import KEY_BYTES_MAX
 from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import END, QUIET, START, Argument, command, key_range, utf8
 from ddb.tools.cli.changes import ask_about_the_past, history_pages

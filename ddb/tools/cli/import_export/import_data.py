@@ -27,7 +27,7 @@ from ddb import wire
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import ROOT, replaced_log
 from ddb.errors import BadRequest, DdbError, TooLarge
-from ddb.state.queue_keys import QUEUES
+from ddb.protocol.queue_keys import QUEUES
 from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say_verbatim
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS

@@ -20,7 +20,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from ddb import wire
 from ddb.errors import BadRequest, TooLarge
-from ddb.state.commands import ENTRY_BYTES_MAX
+from ddb.protocol.commands import ENTRY_BYTES_MAX
 from ddb.tools.cli.console import UsageError
 from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.export_data import LINE_BYTES_MAX, MARK

@@ -17,7 +17,7 @@ from ddb import wire
 from ddb.client.generated.client import Client
 from ddb.client.values import to_wire
 from ddb.errors import Forbidden
-from ddb.state.queue_keys import INFO, WITH_VALUE, ItemKey, counted_by, parse
+from ddb.protocol.queue_keys import INFO, WITH_VALUE, ItemKey, counted_by, parse
 from ddb.tools.cli.leased_keys import all_leased
 from ddb.util.plural import plural
 

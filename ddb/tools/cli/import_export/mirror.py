@@ -34,8 +34,8 @@ from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.client.requests import next_page
 from ddb.client.retrying import is_transient
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
-from ddb.state.commands import prefix_end
-from ddb.state.queue_keys import INFO, ITEM, LATER, parse
+from ddb.protocol.commands import prefix_end
+from ddb.protocol.queue_keys import INFO, ITEM, LATER, parse
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import PREFIX, QUIET, UNREACHABLE_S, Argument, command, utf8
 from ddb.tools.cli.changes import history_pages

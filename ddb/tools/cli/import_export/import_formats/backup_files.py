@@ -17,7 +17,7 @@ from pathlib import Path
 from ddb import wire
 from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
 from ddb.errors import CorruptStore
-from ddb.state.commands import prefix_end
+from ddb.protocol.commands import prefix_end
 from ddb.state.expiry import LoggedClock
 from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from ddb.client.values import to_wire
-from ddb.state.commands import TTL_MS_MAX
+from ddb.protocol.commands import TTL_MS_MAX
 from ddb.tools.cli.import_export.export_data import is_about_export
 from ddb.tools.cli.import_export.import_formats.documents import LISTED_MAX, Refused, listed, shown
 from ddb.util.plural import plural

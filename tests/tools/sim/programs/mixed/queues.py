@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from ddb import aio
 from ddb.client.recipe_keys import prefix_of
-from ddb.state.queue_keys import PLACE_LENGTH
+from ddb.protocol.queue_keys import PLACE_LENGTH
 from tests.tools.sim.programs.keys import Write
 from tests.tools.sim.programs.mixed.feature import NAME, Feature
 from tests.tools.sim.programs.mixed.history import Change, Command

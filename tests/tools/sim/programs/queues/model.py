@@ -11,8 +11,19 @@ from ddb import wire
 from ddb.node import Node
 from ddb.protocol.grammar import WRAPPERS, Command
 from ddb.protocol.messages import Batch
+from ddb.protocol.queue_keys import (
+    CLAIM,
+    DEAD,
+    ITEM,
+    LATER,
+    QUEUES,
+    WITH_VALUE,
+    folder_end,
+    parse,
+    place_of,
+    queue_prefix,
+)
 from ddb.state.kv import StateMachine
-from ddb.state.queue_keys import CLAIM, DEAD, ITEM, LATER, QUEUES, WITH_VALUE, folder_end, parse, place_of, queue_prefix
 from ddb.state.queues import CLAIM_LOST
 from ddb.state.table import VALUE
 from ddb.tracing.observer import hook

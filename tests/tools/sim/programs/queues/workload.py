@@ -8,8 +8,8 @@ import contextlib
 import math
 
 from ddb import aio
+from ddb.protocol.queue_keys import CLAIM, ITEM, PRIORITY, TICKETS, folder_end
 from ddb.state.kv import StateMachine
-from ddb.state.queue_keys import CLAIM, ITEM, PRIORITY, TICKETS, folder_end
 from ddb.state.queues import WORKER_LOST
 from tests.tools.sim.programs.faults import LATE_BYTES, Scenario
 from tests.tools.sim.programs.keys import Write

@@ -1,4 +1,4 @@
-"""The keys of a queue, which the state machine (queues.py) and the clients of all releases share.
+"""The keys of a queue, which the state machine (state/queues.py) and the clients of all releases share.
 
 An item's *place* is 16 hexadecimal digits: two for its priority, and then its number. Below `ddb/queue/NAME/` are:
 

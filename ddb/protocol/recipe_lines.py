@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from itertools import islice, takewhile
 from typing import Any, Final
 
-from ddb.state.queue_keys import escaped
+from ddb.protocol.queue_keys import escaped
 
 ROOT: Final = "ddb/"
 RECORD: Final = "record"  # after the prefix of a job: the key with its last runs

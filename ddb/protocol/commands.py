@@ -34,9 +34,9 @@ from ddb.protocol.grammar import (
     user_of,
 )
 from ddb.protocol.operations import OPERATIONS
+from ddb.protocol.queue_keys import CLAIM, PLACE_LENGTH, PRIORITY, PRIORITY_MAX, queue_prefix
 from ddb.protocol.spelling import suggestion
 from ddb.protocol.unknown_fields import check_unknown
-from ddb.state.queue_keys import CLAIM, PLACE_LENGTH, PRIORITY, PRIORITY_MAX, queue_prefix
 from ddb.wire import check_own, encode, encode_string, optional
 
 KEY_BYTES_MAX: Final = 4096
