@@ -24,7 +24,8 @@ from bench import databases, interpreter
 from bench.cluster import progress, table
 from bench.comparison import Comparison
 from bench.servers import Server, run_command
-from ddb import wire
+from ddb import strict_json, wire
+from ddb.protocol.host_port import parse_address
 
 COLUMNS = ("", "usual, ms", "measured, ms", "ratio", "goal")
 STATES = ("fresh", "rewritten", "deleted")
@@ -105,7 +106,7 @@ def takes(node: Server, db: ddb.Client, count: int) -> tuple[float, float]:
 def resuming(node: Server, db: ddb.Client, count: int) -> tuple[float, float]:
     """The cost of puts while `count` watchers of different keys begin at the present, and while they resume."""
     progress(f"{count:,} watchers resume")
-    connect = partial(socket.create_connection, wire.parse_address(node.address), 60)
+    connect = partial(socket.create_connection, parse_address(node.address), 60)
 
     def work(missed: int) -> None:
         first = db.put("now", 0).rev - missed
@@ -113,8 +114,10 @@ def resuming(node: Server, db: ddb.Client, count: int) -> tuple[float, float]:
             writer, *watchers = [stack.enter_context(connect()) for _ in range(count + 1)]
             for number, watcher in enumerate(watchers):
                 key = f"w/{first}/{number:07}"
-                watcher.sendall(wire.frame(wire.encode({"op": "watch", "key": key, "from": first})))
-            puts = [wire.encode({"op": "put", "key": f"k/{number}", "value": VALUE}) for number in range(PIPELINED)]
+                watcher.sendall(wire.frame(strict_json.encode({"op": "watch", "key": key, "from": first})))
+            puts = [
+                strict_json.encode({"op": "put", "key": f"k/{number}", "value": VALUE}) for number in range(PIPELINED)
+            ]
             for _ in range(0, PUTS_PER_WATCHER * count, PIPELINED):
                 writer.sendall(b"".join(map(wire.frame, puts)))
                 receive(writer, b'"ok":true', PIPELINED)

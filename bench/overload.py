@@ -29,7 +29,7 @@ from bench.comparison import Comparison
 from bench.databases import etcd
 from bench.load import Result, Workload
 from bench.servers import REPOSITORY, Cluster
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.protocol.commands import OPERATIONS_MAX
 
 LOADS = {"scan": 64, "stale-scan": 64, "batch": 30, "batch-ttl": 30, "txn": 30, "forwarded": 30}
@@ -108,7 +108,7 @@ def _large(name: str, workload: Workload) -> Make:
     puts = [{**put, "key": f"set##/{number:05d}"} for number in range(workload.keys)]
     scan = {"op": "scan", "prefix": "k", "limit": workload.keys}
     requests = {"scan": scan, "stale-scan": {**scan, "read": "stale"}, "txn": {"op": "txn", "then": puts}}
-    frame = wire.frame(wire.encode({**requests.get(name, {"op": "batch", "ops": puts}), "timeout": TIMEOUT_S}))
+    frame = wire.frame(strict_json.encode({**requests.get(name, {"op": "batch", "ops": puts}), "timeout": TIMEOUT_S}))
     frames = itertools.cycle([frame.replace(b"##", b"%02d" % number) for number in range(SETS_OF_KEYS)])
     return lambda codec: next(frames)
 

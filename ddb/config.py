@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from ddb import wire
 from ddb.errors import BadRequest
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.util.ranges import seconds, whole
 from ddb.util.terminal import escaped, runnable
 
@@ -425,7 +425,7 @@ def host_names(text: str) -> tuple[str, ...]:
 def _address(text: str) -> tuple[str, int]:
     """Parse HOST:PORT, as an argparse `type`."""
     try:
-        return wire.parse_address(text)
+        return parse_address(text)
     except BadRequest as error:
         raise argparse.ArgumentTypeError(error.message) from None
 
@@ -436,7 +436,7 @@ def _registry(text: str) -> tuple[str, int]:
 
 
 def _advertised(text: str) -> str:
-    return wire.format_address(*_address(text))
+    return format_address(*_address(text))
 
 
 def _timing(text: str) -> Timing:

@@ -22,7 +22,7 @@ from dataclasses import replace
 from typing import Any
 
 import ddb.process.unix_only  # noqa: F401
-from ddb import web, wire
+from ddb import strict_json, web
 from ddb.cluster import advice
 from ddb.cluster.advertising import Advertising
 from ddb.cluster.cluster import Application, Cluster
@@ -45,6 +45,7 @@ from ddb.process import logs, own_code, parent, systemd
 from ddb.process.commands import own_command
 from ddb.process.operating_system import OperatingSystem
 from ddb.process.process_list import hide_join_code
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.service.handlers import NodeService
@@ -102,7 +103,7 @@ class Node:
         identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
         if settings.insecure and identity.requires_tls(raft.config):
             log.warning("--insecure has no effect because %s belongs to a secured cluster.", data.path)
-        listening = f"{LISTENING_ON} {wire.format_address(settings.host, port)}"
+        listening = f"{LISTENING_ON} {format_address(settings.host, port)}"
         log.info("%s", listening, extra=AWAITED | plainly(f"{name} is {listening}"))
         return identity, server, engine
 
@@ -286,7 +287,7 @@ class Node:
 
 
 def _listen(settings: NodeSettings, system: OperatingSystem) -> Server:
-    advertised = () if settings.advertise is None else (wire.parse_address(settings.advertise)[0],)
+    advertised = () if settings.advertise is None else (parse_address(settings.advertise)[0],)
     limits = Limits(frame_bytes_max=settings.frame_bytes_max, host_names=advertised, allow_hosts=settings.allow_hosts)
     return system.listen(settings.host, settings.port, limits, settings.data_dir / SOCKET)
 
@@ -328,7 +329,7 @@ class _Process:
         logs.begin(self.settings.log_level, "%(asctime)s %(levelname)s %(message)s", self._name_of)
         if isinstance(self.settings.join, str):
             hide_join_code(self.settings.join)
-        sys.set_int_max_str_digits(wire.DIGITS_MAX)
+        sys.set_int_max_str_digits(strict_json.DIGITS_MAX)
         raise_descriptor_limit()
         end_on_signals(self._on_signal)
         parent.follow()

@@ -22,29 +22,10 @@ Invariants:
 
 from __future__ import annotations
 
-import re
-from functools import lru_cache
 from typing import Final
 
-from ddb.errors import BadFrame, BadRequest, DdbError, TooLarge
-
-# Other modules get the functions and limits for JSON payloads from here. `X as X` marks a re-export (PEP 484).
-from ddb.strict_json import BACKSLASH as BACKSLASH
-from ddb.strict_json import DEPTH_MAX as DEPTH_MAX
-from ddb.strict_json import DIGITS_MAX as DIGITS_MAX
-from ddb.strict_json import LF as LF
-from ddb.strict_json import VALUES_MAX as VALUES_MAX
-from ddb.strict_json import check_own as check_own
-from ddb.strict_json import decode as decode
-from ddb.strict_json import decode_trusted as decode_trusted
-from ddb.strict_json import decode_value as decode_value
-from ddb.strict_json import encode as encode
-from ddb.strict_json import encode_string as encode_string
-from ddb.strict_json import failure as failure
-from ddb.strict_json import optional as optional
-from ddb.strict_json import printable as printable
-from ddb.strict_json import quote_string as quote_string
-from ddb.strict_json import splice as splice
+from ddb.errors import BadFrame, DdbError, TooLarge
+from ddb.strict_json import LF
 
 LENGTH_DIGITS_MAX: Final = 20  # a longer length field is malformed
 SHORT_INPUT_BYTES: Final = 4096  # input up to this size is probably a single frame, so `feed` tries that first
@@ -236,33 +217,3 @@ class LineBuffer:
             if stripped:
                 taken.append(stripped)
         return taken
-
-
-# --- addresses ---------------------------------------------------------------------------------------------------
-
-
-@lru_cache(1024)
-def parse_address(text: str) -> tuple[str, int]:
-    """Host and port of `HOST:PORT`, `[IPV6]:PORT` or `http://HOST:PORT/`. Raises BadRequest for anything else."""
-    if not isinstance(text, str):
-        raise BadRequest(f"An address must be a string like HOST:PORT, not of type {type(text).__name__}.")
-    rest = text.strip()
-    if rest[:8].lower().startswith(("http://", "https://")):
-        rest = rest.partition("://")[2].removesuffix("/")
-    host, colon, port = rest.rpartition(":")
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-        well_formed = ":" in host
-    else:
-        well_formed = ":" not in host
-    well_formed = well_formed and bool(host and colon) and not re.search(r"[\s/\[\]@?#\x00-\x1f\x7f]", host)
-    if not (well_formed and port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 65536):
-        raise BadRequest(
-            f"Invalid address {text!r}. Use HOST:PORT, [IPV6]:PORT or http://HOST:PORT, with a port below 65536."
-        )
-    return host, int(port)
-
-
-def format_address(host: str, port: int) -> str:
-    """Format `HOST:PORT`, with brackets around an IPv6 host. This is the inverse of `parse_address`."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb import config, wire
+from ddb import config, strict_json
 from ddb.client import periods
 from ddb.client.aio import client, core, once, recipe, session_pool, view_follower
 from ddb.client.aio.queue_attempt import FINISH_WRITES
@@ -63,11 +63,11 @@ LIMITS: dict[str, list[float]] = {
     "Stored job error": [once.ERROR_CHARACTERS_MAX],
     "Key size": [commands.KEY_BYTES_MAX],
     "Write size": [commands.ENTRY_BYTES_MAX],
-    "Integer size": [wire.DIGITS_MAX],
+    "Integer size": [strict_json.DIGITS_MAX],
     "Counter size for `incr`": [kv.COUNTER_DIGITS_MAX],
     "Request size": [NODE.frame_bytes_max],
-    "JSON nesting": [wire.DEPTH_MAX],
-    "JSON separators": [wire.VALUES_MAX],
+    "JSON nesting": [strict_json.DEPTH_MAX],
+    "JSON separators": [strict_json.VALUES_MAX],
     "Unknown fields in a write": [unknown_fields.UNKNOWN_MAX],
     "Request `id`": [client_connection.ID_BYTES_MAX],
     "Request `timeout`": [handlers.TIMEOUT_S, handlers.TIMEOUT_MAX_S],

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from ddb import strict_json, wire
 from ddb.errors import BadFrame, BadRequest, DdbError, NotLeader, TooLarge
+from ddb.protocol.host_port import format_address, parse_address
 from tests.support import hostile_data
 from tests.support.proving import examples
 
@@ -38,15 +39,15 @@ def test_the_opening_example_works() -> None:
 @given(st.dictionaries(TEXT, JSON))
 def test_decode_reads_back_the_output_of_json_dumps(value: dict[str, Any]) -> None:
     for ascii_only in (True, False):
-        assert wire.decode(json.dumps(value, ensure_ascii=ascii_only).encode()) == value
+        assert strict_json.decode(json.dumps(value, ensure_ascii=ascii_only).encode()) == value
 
 
 @pytest.mark.slow
 @given(JSON)
 def test_encoding_is_idempotent(value: Any) -> None:
-    once = wire.encode(value)
-    assert wire.encode(wire.decode_value(once)) == once
-    assert wire.decode_value(once) == value
+    once = strict_json.encode(value)
+    assert strict_json.encode(strict_json.decode_value(once)) == once
+    assert strict_json.decode_value(once) == value
 
 
 @pytest.mark.parametrize(
@@ -99,7 +100,7 @@ def test_encoding_is_idempotent(value: Any) -> None:
 )
 def test_each_kind_of_invalid_json_gets_a_specific_error_message(payload: bytes, sentence: str) -> None:
     with pytest.raises(BadRequest) as caught:
-        wire.decode(payload)
+        strict_json.decode(payload)
     assert sentence in caught.value.message
     assert len(caught.value.message) < 200
     assert caught.value.message.endswith(".")
@@ -120,7 +121,7 @@ def test_each_kind_of_invalid_json_gets_a_specific_error_message(payload: bytes,
     ],
 )
 def test_unusual_but_valid_json_is_accepted(payload: bytes, value: Any) -> None:
-    assert wire.decode(payload) == value
+    assert strict_json.decode(payload) == value
 
 
 def nested(levels: int, kind: str) -> bytes:
@@ -131,44 +132,44 @@ def nested(levels: int, kind: str) -> bytes:
 
 @pytest.mark.parametrize("kind", ["array", "object"])
 def test_128_levels_pass_and_129_do_not(kind: str) -> None:
-    wire.decode_value(nested(128, kind))
-    wire.decode_value(b" " + nested(128, kind))
+    strict_json.decode_value(nested(128, kind))
+    strict_json.decode_value(b" " + nested(128, kind))
     for payload in (nested(129, kind), b" " + nested(129, kind)):
         with pytest.raises(BadRequest, match="128 levels"):
-            wire.decode_value(payload)
+            strict_json.decode_value(payload)
 
 
 def test_wide_arrays_and_brackets_in_strings_do_not_count_as_nesting() -> None:
     wide = {"rows": [[[n]] for n in range(1000)], "text": '[{"' * 1000, "[" * 500: "\\"}
-    assert wire.decode(wire.encode(wide)) == wide
+    assert strict_json.decode(strict_json.encode(wide)) == wide
 
 
 def test_an_integer_has_at_most_4300_digits() -> None:
     payload = b'{"a":-' + b"7" * 4300 + b"}"
-    assert wire.encode(wire.decode(payload)) == payload
+    assert strict_json.encode(strict_json.decode(payload)) == payload
     with pytest.raises(BadRequest, match="4300 digits"):
-        wire.decode(b'{"a":' + b"7" * 4301 + b"}")
+        strict_json.decode(b'{"a":' + b"7" * 4301 + b"}")
     with pytest.raises(BadRequest, match="4300 digits"):
-        wire.encode(10**4300)
+        strict_json.encode(10**4300)
 
 
 def test_trusted_input_may_exceed_the_nesting_limit_but_must_be_valid_json() -> None:
-    assert wire.decode_trusted(nested(140, "array"))
-    assert wire.decode_trusted(b"[1] ") == [1]
+    assert strict_json.decode_trusted(nested(140, "array"))
+    assert strict_json.decode_trusted(b"[1] ") == [1]
     with pytest.raises(BadRequest):
-        wire.decode_trusted(b'{"a":1')
+        strict_json.decode_trusted(b'{"a":1')
     with pytest.raises(BadRequest):
-        wire.decode_trusted(b"[1] x")
+        strict_json.decode_trusted(b"[1] x")
 
 
 @given(st.binary(max_size=60) | st.text('{}[]",:\\ud8c019eE+-.ntfalsru ', max_size=60).map(str.encode))
 @examples(500)
 def test_arbitrary_bytes_either_decode_or_raise_bad_request(payload: bytes) -> None:
     try:
-        value = wire.decode_value(payload)
+        value = strict_json.decode_value(payload)
     except BadRequest:
         return
-    assert wire.decode_value(wire.encode(value)) == value
+    assert strict_json.decode_value(strict_json.encode(value)) == value
 
 
 # --- encode
@@ -176,7 +177,7 @@ def test_arbitrary_bytes_either_decode_or_raise_bad_request(payload: bytes) -> N
 
 @given(hostile_data.TEXTS | TEXT.map(lambda text: text * 50))
 def test_a_string_is_quoted_as_json_quotes_it(text: str) -> None:
-    assert wire.encode_string(text) == wire.encode(text) == json.dumps(text, ensure_ascii=False).encode()
+    assert strict_json.encode_string(text) == strict_json.encode(text) == json.dumps(text, ensure_ascii=False).encode()
 
 
 @pytest.mark.parametrize(
@@ -184,14 +185,14 @@ def test_a_string_is_quoted_as_json_quotes_it(text: str) -> None:
 )
 def test_values_that_json_cannot_represent_are_rejected(value: Any) -> None:
     with pytest.raises(BadRequest):
-        wire.encode(value)
+        strict_json.encode(value)
 
 
 def test_a_circular_reference_is_rejected() -> None:
     circle: list[Any] = []
     circle.append(circle)
     with pytest.raises(BadRequest, match="deep"):
-        wire.encode(circle)
+        strict_json.encode(circle)
 
 
 @pytest.mark.parametrize(
@@ -206,20 +207,20 @@ def test_a_circular_reference_is_rejected() -> None:
 def test_pathological_json_is_validated_within_a_second(payload: bytes) -> None:
     began_s = time.process_time()
     with contextlib.suppress(DdbError):
-        wire.decode_value(payload)
+        strict_json.decode_value(payload)
     assert time.process_time() - began_s < 1
 
 
 @pytest.mark.parametrize("text", [rb"\ud83d", rb"\ud83d\ud83d\ude00", rb"\ude00", rb"\ud83d\ude00\ude00", rb"\\\ude00"])
 def test_an_unpaired_surrogate_is_rejected_in_any_position(text: bytes) -> None:
     with pytest.raises(BadRequest):
-        wire.decode_value(b'["' + text + b'"]')
-    assert wire.decode_value(rb'["\\ud83d\ud83d\ude00"]') == [r"\ud83d" + "\U0001f600"]
+        strict_json.decode_value(b'["' + text + b'"]')
+    assert strict_json.decode_value(rb'["\\ud83d\ud83d\ude00"]') == [r"\ud83d" + "\U0001f600"]
 
 
 def test_encoding_a_lone_surrogate_is_rejected() -> None:
     with pytest.raises(BadRequest, match="surrogate"):
-        wire.encode_string("a\ud800")
+        strict_json.encode_string("a\ud800")
 
 
 @pytest.mark.slow
@@ -227,12 +228,12 @@ def test_encoding_a_lone_surrogate_is_rejected() -> None:
 def test_splicing_a_field_into_an_encoded_reply_preserves_the_other_fields(reply: dict[str, Any], id: Any) -> None:
     reply = {"ok": True, **reply}
     reply.pop("id", None)
-    spliced = wire.splice(wire.encode(reply), b'"id":' + wire.encode(id))
-    assert wire.decode_value(spliced) == {**reply, "id": id}
+    spliced = strict_json.splice(strict_json.encode(reply), b'"id":' + strict_json.encode(id))
+    assert strict_json.decode_value(spliced) == {**reply, "id": id}
 
 
 def test_an_error_reply_contains_the_code_message_and_extra_fields() -> None:
-    reply = wire.decode(wire.failure(NotLeader("Ask n2.", leader="127.0.0.1:8051")))
+    reply = strict_json.decode(strict_json.failure(NotLeader("Ask n2.", leader="127.0.0.1:8051")))
     assert reply == {"ok": False, "error": "not_leader", "message": "Ask n2.", "leader": "127.0.0.1:8051"}
 
 
@@ -342,7 +343,7 @@ def test_long_frames_survive_chunks_of_any_size(sizes: list[int]) -> None:
 def test_a_long_string_is_quoted_as_json_quotes_it(character: str) -> None:
     plain = "x" * strict_json.LONG_STRING_BYTES
     for text in (character + plain, plain + character):
-        assert wire.encode_string(text) == json.dumps(text, ensure_ascii=False).encode()
+        assert strict_json.encode_string(text) == json.dumps(text, ensure_ascii=False).encode()
 
 
 def test_a_frame_at_the_limit_passes() -> None:
@@ -379,7 +380,7 @@ def test_a_huge_message_in_small_chunks_costs_linear_time(chunk_bytes: int) -> N
 def test_deep_and_wide_json_is_judged_in_linear_time() -> None:
     payload = b"[" + b",".join([nested(127, "array")] * 1900) + b"]"
     began = time.process_time()
-    wire.decode_value(payload)
+    strict_json.decode_value(payload)
     assert time.process_time() - began < 5.0
 
 
@@ -399,8 +400,8 @@ def test_deep_and_wide_json_is_judged_in_linear_time() -> None:
     ],
 )
 def test_every_supported_address_format_is_parsed(text: str, address: tuple[str, int]) -> None:
-    assert wire.parse_address(text) == address
-    assert wire.parse_address(wire.format_address(*address)) == address
+    assert parse_address(text) == address
+    assert parse_address(format_address(*address)) == address
 
 
 @pytest.mark.parametrize(
@@ -410,4 +411,4 @@ def test_every_supported_address_format_is_parsed(text: str, address: tuple[str,
 )  # fmt: skip
 def test_an_invalid_address_is_rejected_with_an_error_message(text: str) -> None:
     with pytest.raises(BadRequest, match="Invalid address"):
-        wire.parse_address(text)
+        parse_address(text)

@@ -20,8 +20,8 @@ from ddb.protocol.recipe_lines import RECORD, ROOT
 from ddb.state.kv import Change, StateMachine
 from ddb.state.table import CREATED, VALUE, Row
 from ddb.store import Store
+from ddb.strict_json import decode_trusted
 from ddb.util.age import ABSENT, Age
-from ddb.wire import decode_trusted
 
 STALLED_S: Final = 60.0  # a queue is *stalled* if an item has waited this long, and none has begun or ended meanwhile
 RECORD_BYTES_MAX: Final = 1 << 20  # a longer value is no job's record

@@ -11,7 +11,7 @@ import marshal
 from collections.abc import Mapping, MutableMapping
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.values import JSON_SCALARS, STANDARD_DICTS, as_dict, from_wire, json_copy, to_wire
 
 SCALARS: Final = JSON_SCALARS | {bytes}
@@ -33,7 +33,7 @@ def is_same(one: Any, other: Any) -> bool:
     if (fingerprint := _fingerprint(one)) and fingerprint == _fingerprint(other):
         return True
     try:
-        return wire.encode(to_wire(one)) == wire.encode(to_wire(other))
+        return strict_json.encode(to_wire(one)) == strict_json.encode(to_wire(other))
     except Exception:  # a changed original may hold anything
         return False
 

@@ -1,15 +1,15 @@
 """Checks for calls that are sent later: those of a pipeline, a transaction or a task, and the value of a lock.
 
 Such a call raises at once if its request can't be encoded, or if every node would refuse it. The checks are the node's
-own (wire.py, protocol/commands.py), so the two can't disagree. The call keeps a copy of its value, so the program may
-reuse the original (originals.py).
+own (strict_json.py, protocol/commands.py), so the two can't disagree. The call keeps a copy of its value, so the
+program may reuse the original (originals.py).
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.originals import Originals
 from ddb.client.requests import explain
 from ddb.client.values import from_wire, json_copy, to_wire
@@ -19,7 +19,7 @@ from ddb.protocol.grammar import READS
 
 PLAIN_LENGTH_MAX: Final = ENTRY_BYTES_MAX // 8  # such a string fits even if each character needs an escape of 6 bytes
 PLAIN_NUMBER_MAX: Final = 1e300
-SHORT_JSON_BYTES: Final = wire.VALUES_MAX // 2  # such a value is far below each limit of size
+SHORT_JSON_BYTES: Final = strict_json.VALUES_MAX // 2  # such a value is far below each limit of size
 
 
 def check(request: dict[str, Any], in_txn: bool = False) -> None:
@@ -32,9 +32,9 @@ def check(request: dict[str, Any], in_txn: bool = False) -> None:
         if all(map(_is_plain, request.values())):
             received = {**request, "value": None} if "value" in request else request
         elif in_txn:  # there, the request is two levels deeper
-            ((received,),) = wire.decode_value(wire.encode([[request]]))
+            ((received,),) = strict_json.decode_value(strict_json.encode([[request]]))
         else:
-            received = wire.decode(wire.encode(request))
+            received = strict_json.decode(strict_json.encode(request))
         (prepare_read if received["op"] in READS else prepare)(received)
     except BadRequest as error:
         explain(error)
@@ -68,7 +68,7 @@ class Writes:
     def add(self, write: dict[str, Any]) -> None:
         """Check `write`, and keep a copy. Raises TooLarge if the transaction has no room for it."""
         kept = checked_write(write)
-        size = self._bytes + len(wire.encode(to_wire(list(kept.values()))))
+        size = self._bytes + len(strict_json.encode(to_wire(list(kept.values()))))
         if len(self.operations) == self._operations_max or size > ENTRY_BYTES_MAX:
             raise TooLarge(
                 f"This write would exceed the transaction limit of {self._operations_max} writes or {ENTRY_BYTES_MAX} "

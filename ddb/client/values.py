@@ -9,7 +9,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, TooLarge
 
 STANDARD_DICTS: Final = (Counter, OrderedDict, defaultdict)
@@ -74,8 +74,8 @@ def json_copy(value: Any) -> tuple[Any, int]:
     value = as_dict(value)
     try:
         marshal.dumps(value, 2)  # this refuses subclasses, whose own methods JSON's encoder may pass over
-        text = wire.encode([[[value]]])  # as deep as in a transaction
-        (((copied,),),) = wire.decode_value(text)
+        text = strict_json.encode([[[value]]])  # as deep as in a transaction
+        (((copied,),),) = strict_json.decode_value(text)
     except (BadRequest, TooLarge, ValueError):
         return None, 0
     # The copy differs if JSON has turned a tuple into a list, or the name 1 into "1".

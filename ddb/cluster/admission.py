@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster import upgrades
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.identity import NodeIdentity
@@ -28,6 +28,7 @@ from ddb.errors import BadRequest, DdbError, Forbidden, ShuttingDown, Unauthoriz
 from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
 from ddb.net.responders import FrameResponder
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import OTHER_NODE
 from ddb.raft import Raft
@@ -79,10 +80,10 @@ class Admission:
                 _check_certificate(id, connection.machine)
             self._check_cluster(introduction)
             if introduction.get("probe") is True:  # it only wants to know who answers at this address
-                responder.reply(wire.encode({"ok": True, "start": self._identity.data.identity.starts[-1]}))
+                responder.reply(strict_json.encode({"ok": True, "start": self._identity.data.identity.starts[-1]}))
                 return
             self._check_not_removed(introduction)
-            wire.parse_address(introduction["address"])
+            parse_address(introduction["address"])
             self._check_version(introduction)
             self._check_exposure(introduction)
             self._incarnations.check(introduction, connection.ends.remote)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
@@ -21,6 +20,7 @@ from ddb.net.addresses import ALL_ADDRESSES, is_numeric
 from ddb.net.this_host import can_advertise, is_loopback
 from ddb.process.commands import at_terminal
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.protocol.messages import Configuration
 from ddb.security.joining import CERTIFICATE, check_certificate, own_certificate
 from ddb.security.tls import Certificate
@@ -72,7 +72,7 @@ class Advertising:
                 identity.certificate = self.certificate(listening_at, host)
             can_renew = is_numeric(host) and (self._is_automatic or settings.registry is not None)
             identity.certificate_warnings = check_certificate(self._data.path, host, settings.allow_hosts, can_renew)
-        identity.address = settings.advertise or wire.format_address(host, port)
+        identity.address = settings.advertise or format_address(host, port)
         # A node that knows other members connects to them without waiting for the registry.
         if not kept and settings.registry and not self._data.identity.seen:
             identity.settle_address = lambda reply: self._settle(identity, port, reply)
@@ -82,7 +82,7 @@ class Advertising:
 
     def _given_host(self) -> str:
         if self._settings.advertise is not None:
-            return wire.parse_address(self._settings.advertise)[0]
+            return parse_address(self._settings.advertise)[0]
         return self._this_host.name() if self._is_automatic else self._settings.host
 
     def _kept_host(self, config: Configuration) -> str | None:
@@ -90,10 +90,10 @@ class Advertising:
         saved = self._data.identity
         member = config.member(saved.id)
         if member is None:  # it is new, or has set its data aside and follows the example of the other members
-            others = [wire.parse_address(address)[0] for _, address in saved.seen.values()]
+            others = [parse_address(address)[0] for _, address in saved.seen.values()]
             uses_ips = others and all(is_numeric(host) and not is_loopback(host) for host in others)
             return self._ips[0] if uses_ips and self._ips else None
-        host, _ = wire.parse_address(member.address)
+        host, _ = parse_address(member.address)
         if is_loopback(host):
             return None
         if not is_numeric(host):
@@ -106,13 +106,13 @@ class Advertising:
         registry = self._settings.registry
         if registry is None or not can_advertise(registry[0], self._settings.host):
             return False
-        return self._saved.option("-ra") not in ("", wire.format_address(*registry))
+        return self._saved.option("-ra") not in ("", format_address(*registry))
 
     def _settle(self, identity: NodeIdentity, port: int, reply: dict[str, Any]) -> None:
         """Choose the address, given the registry's `reply` to `resolve`."""
         assert self._settings.registry is not None
         registry, _ = self._settings.registry
-        host, _ = wire.parse_address(identity.address)
+        host, _ = parse_address(identity.address)
         source = str(reply.get("from"))
         # A registry on this host can't tell whether the name resolves elsewhere. Follow the user's choice for -ra.
         is_named_here = source == reply.get("to") and not is_numeric(registry)
@@ -121,7 +121,7 @@ class Advertising:
         # Behind NAT or a tunnel, the registry sees an address that is not ours.
         elif can_advertise(source, self._settings.host) and self._this_host.has(source) and not is_named_here:
             host = self._this_host.stable(source)
-        identity.address = wire.format_address(host, port)
+        identity.address = format_address(host, port)
         _log_choice(host)
 
 

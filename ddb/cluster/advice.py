@@ -8,7 +8,6 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from ddb import wire
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NODE_PORT, NodeSettings, default_data_dir
 from ddb.errors import StartupError
@@ -17,6 +16,7 @@ from ddb.net.server import SOCKET
 from ddb.net.this_host import best_wildcard, is_loopback, own_ips, resolve
 from ddb.process import parent
 from ddb.process.commands import at_terminal, own_command, secure_or_not, starting_over
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.security.joining import CERTIFICATE, is_exposed, saved_certificates
 from ddb.util.launcher import command_of
 
@@ -67,7 +67,7 @@ def _on_free_port(settings: NodeSettings, is_running: bool) -> str:
     port = next(free_ports(settings.host, settings.port or NODE_PORT), 0)
     options = ["--port", str(port)]
     if settings.advertise:
-        options += ["--advertise", wire.format_address(wire.parse_address(settings.advertise)[0], port)]
+        options += ["--advertise", format_address(parse_address(settings.advertise)[0], port)]
     gap = "\n  " if at_terminal() else " "  # a log's last line must still say why the node ended
     directory = settings.data_dir
     if not is_running:
@@ -167,11 +167,11 @@ def listen_on_network(settings: NodeSettings, is_secured: bool, *options: str) -
 
 def become_reachable(settings: NodeSettings, address: str) -> str:
     """What to do if other hosts can't connect to a node that listens on the network, and advertises `address`."""
-    host, port = wire.parse_address(address)
+    host, port = parse_address(address)
     advice = f"Open TCP port {port} in the firewall on {host}."
     if settings.advertise:
         return f"{advice} Also check --advertise."
     if settings.host in ALL_ADDRESSES and not is_numeric(host) and (ips := own_ips(settings.host)):
-        command = own_command("node", settings.arguments, "--advertise", wire.format_address(ips[0], port))
+        command = own_command("node", settings.arguments, "--advertise", format_address(ips[0], port))
         return f"{advice} If other hosts can't resolve that name, restart the node with: {command}"
     return advice

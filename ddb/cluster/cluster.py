@@ -31,7 +31,6 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final
 
-from ddb import wire
 from ddb.cluster import upgrades
 from ddb.cluster.admission import Admission
 from ddb.cluster.autopilot import Autopilot, timeouts_for
@@ -57,6 +56,7 @@ from ddb.net.peers import Peers
 from ddb.net.this_host import is_loopback
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.grammar import LEVELS
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Configuration, Contact, Leaving, Message, Newcomer
 from ddb.replica.replica_state import ReplicaState
 from ddb.security.tls import NO_TLS, machine_of
@@ -402,7 +402,7 @@ class Cluster:
         for id, contact in self.peers.introduced().items():
             if state.reaches(id) or self._now() - contact.given_at <= self.autopilot.timeouts.dead_after_s:
                 continue
-            if is_loopback(wire.parse_address(contact.address)[0]) and not self.peers.ends_from(id).is_within_host:
+            if is_loopback(parse_address(contact.address)[0]) and not self.peers.ends_from(id).is_within_host:
                 yield (
                     f"Node {contact.name} runs on {self.peers.ends_from(id).remote}, but advertises {contact.address}, "
                     "which other hosts can't reach. Restart it with --host; its log shows the command."
@@ -415,7 +415,7 @@ class Cluster:
                 yield (
                     f"Node {contact.name}{problem} can't be reached at {contact.address} "
                     f"({self.peers.failure(id) or 'no response yet'}). If that address is wrong, restart the node "
-                    f"with the correct --advertise. Otherwise, open TCP port {wire.parse_address(contact.address)[1]} "
+                    f"with the correct --advertise. Otherwise, open TCP port {parse_address(contact.address)[1]} "
                     "in its host's firewall."
                 )
 

@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.discovery.registration import Discovery
 from ddb.errors import IdentityInUse, Outdated, Removed
 from ddb.net.loop import Loop
 from ddb.net.peers import Peers
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Contact, Newcomer
 from ddb.replica.replica_state import ReplicaState
 from ddb.security.joining import REGISTRY
@@ -106,7 +106,7 @@ class Contacts:
         if source is None:
             return []
         member = self._state.raft.config.member(id)  # its previous address may work again
-        return [source, wire.parse_address(member.address)[0] if member else ""]
+        return [source, parse_address(member.address)[0] if member else ""]
 
     def warnings(self) -> Iterator[str]:
         """A sentence for each problem with the registry, or with the version of another node."""
@@ -226,7 +226,7 @@ class Contacts:
         members = self._state.raft.config.members
         found = [Contact(one.id, one.name, str(told[one.id]), now) for one in members if one.id in told]
         for contact in (caller, *found):
-            wire.parse_address(contact.address)
+            parse_address(contact.address)
         self._callers[caller.id] = caller
         self._learn([caller, *found])
 
@@ -248,7 +248,7 @@ class Contacts:
     def on_newcomer(self, message: Newcomer) -> None:
         """A follower reports a node that wants to join, so connect to that node. Raises BadRequest if the newcomer's
         address is malformed."""
-        wire.parse_address(message.address)
+        parse_address(message.address)
         contact = Contact(message.id, message.name, message.address, self._now())
         self._newcomers[contact.id] = contact
         self._peers.heard_of(contact)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster import advice
 from ddb.cluster.advertising import Advertising
 from ddb.cluster.repair import ask
@@ -19,6 +19,7 @@ from ddb.config import NodeSettings
 from ddb.errors import StartupError, Superseded
 from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.this_host import is_loopback, resolve
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import NOOP, Configuration
 from ddb.raft import Raft
 from ddb.storage.data_directory import DataDirectory
@@ -42,7 +43,7 @@ def is_unused(raft: Raft, data: DataDirectory) -> bool:
     if log.base_index or data.identity.seen or raft.config.voters != (raft.id,):
         return False
     for summary in log.batches(0):
-        batch = wire.decode_trusted(summary.data or log.bytes_of(summary.first))
+        batch = strict_json.decode_trusted(summary.data or log.bytes_of(summary.first))
         config = raft.config_at(summary.first)
         writes = [entry for entry in batch.get("entries", ()) if entry != NOOP]
         if len(config.members) > 1 or not all(config.secured and one[:2] == ["user_add", "admin"] for one in writes):
@@ -111,9 +112,9 @@ def _refuse_if_private(settings: NodeSettings, data: DataDirectory, disk: Disk, 
 
 
 def _had_private_address(settings: NodeSettings, id: str, config: Configuration) -> bool:
-    hosts = {member.id: wire.parse_address(member.address)[0] for member in config.members}
+    hosts = {member.id: parse_address(member.address)[0] for member in config.members}
     own = hosts.get(id, "")
-    if settings.advertise and own == wire.parse_address(settings.advertise)[0]:
+    if settings.advertise and own == parse_address(settings.advertise)[0]:
         return False  # with a forwarded port, an open node may advertise a loopback address
     if is_loopback(own):
         return True

@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster import advice
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
@@ -33,6 +33,7 @@ from ddb.net.client_connection import Responder
 from ddb.net.inquiry import inquire
 from ddb.net.responders import attempt
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.raft import Raft
 from ddb.security.tls import OTHER_AUTHORITY, dial, unverified
 from ddb.storage.disk import read_file, replace_durably
@@ -106,7 +107,7 @@ class Fence:
         self._is_registered = is_registered
         self._disconnect = disconnect
         self._path = identity.data.path / "restored.json"
-        self._registry = wire.format_address(*settings.registry) if settings.registry else ""
+        self._registry = format_address(*settings.registry) if settings.registry else ""
         self._origin = Origin(None)
         self._is_origin_lost = False  # the node may have been fenced at any address
         self._replies: dict[str, Reply] = {}  # by address: the latest reply, or {} after a failure
@@ -140,7 +141,7 @@ class Fence:
         try:
             origin = Origin(**json.loads(read_file(self._disk, self._path)))
             for address in (*origin.members, *origin.fenced):
-                wire.parse_address(address)
+                parse_address(address)
             return origin if type(origin.cluster) is str and origin.beside_s >= 0 else None
         except (FileNotFoundError, AttributeError, TypeError, ValueError, DdbError):
             return None
@@ -301,7 +302,7 @@ class Fence:
     def _save(self, origin: Origin) -> None:
         self._origin = origin
         try:
-            replace_durably(self._disk, self._path, wire.encode(asdict(origin)))
+            replace_durably(self._disk, self._path, strict_json.encode(asdict(origin)))
         except OSError as error:
             log.warning("Could not write %s: %s.", self._path, error.strerror)
 
@@ -309,6 +310,6 @@ class Fence:
 def _addresses(nodes: Any) -> set[str]:
     """The addresses in a reply's list of `nodes`. A malformed list has none."""
     try:
-        return {wire.format_address(*wire.parse_address(node["address"])) for node in nodes}
+        return {format_address(*parse_address(node["address"])) for node in nodes}
     except (DdbError, LookupError, TypeError):
         return set()

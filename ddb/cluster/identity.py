@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ddb import wire
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Configuration, Member
 from ddb.security.tls import Certificate
 from ddb.storage.data_directory import DataDirectory
@@ -36,7 +36,7 @@ class NodeIdentity:
     @property
     def host(self) -> str:
         """The name or IP address in `address`."""
-        return wire.parse_address(self.address)[0]
+        return parse_address(self.address)[0]
 
     @property
     def cluster_id(self) -> str | None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster import advice
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.data_reuse import Unused, is_unused
@@ -22,6 +22,7 @@ from ddb.config import NodeSettings
 from ddb.discovery.registration import CHECK_ADDRESS, GIVE_WAY
 from ddb.errors import BadRequest, Fatal, Unauthorized, WrongCluster
 from ddb.net.this_host import is_loopback
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Contact
 from ddb.raft import Raft
 from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
@@ -69,7 +70,7 @@ class JoinProblems:
         members = self._raft.config.members
         if settings.advertise or not members:
             return ""
-        if is_loopback(settings.host) and not any(is_loopback(wire.parse_address(m.address)[0]) for m in members):
+        if is_loopback(settings.host) and not any(is_loopback(parse_address(m.address)[0]) for m in members):
             fix = advice.listen_as_before(settings, self._saved, identity.has_certificate)
             return f"{identity.name} listens only on loopback, so other hosts can't reach it. {fix}"
         if self._own_address.is_lost:
@@ -183,7 +184,7 @@ class JoinProblems:
                 raise Fatal(f"This node can't join because the cluster is on another host. {self.reachability()}")
             return
         for warning in self._log_once.new(*self.warnings()):
-            log.warning("%s", wire.printable(warning))
+            log.warning("%s", strict_json.printable(warning))
 
     def _unmet(self) -> list[Contact]:
         """The nodes that have kept registering for CONNECT_S, and have not connected to this one."""

@@ -23,7 +23,6 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from ddb import wire
 from ddb.cluster.contacts import CALLER_S
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.saved_network import SavedNetwork
@@ -31,6 +30,7 @@ from ddb.config import NodeSettings
 from ddb.errors import ShuttingDown
 from ddb.net.inquiry import TIMEOUT_S, inquire
 from ddb.net.peers import Peers
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Member
 from ddb.raft import Raft
 
@@ -117,7 +117,7 @@ def decide_move(claim: Claim, known: Knowledge) -> Move:
         # A node that is still joining knows no addresses. It may vote later, so it must not admit a copy.
         return Move.WAIT if claim.has_moved and not claim.is_vouched_for and not known.voters else Move.ADMIT
     has_same_address = claim.address == address
-    is_in_place = has_same_address and claim.source in (wire.parse_address(address)[0], known.source)
+    is_in_place = has_same_address and claim.source in (parse_address(address)[0], known.source)
     is_other_connected = known.connected not in (None, claim.start)
     if is_other_connected:
         if not has_same_address:
@@ -136,7 +136,7 @@ def decide_move(claim: Claim, known: Knowledge) -> Move:
     is_up_to_date = known.log_end >= claim.lacks
     is_newer = claim.log_end > known.log_end
     # If the newcomer's log lists its new address, a leader has admitted it. A clone would connect from elsewhere.
-    is_listed = is_newer and claim.listed_at == claim.address and claim.source == wire.parse_address(claim.address)[0]
+    is_listed = is_newer and claim.listed_at == claim.address and claim.source == parse_address(claim.address)[0]
     if is_up_to_date and (claim.is_vouched_for or (is_listed and not claim.is_forwarded)):
         return Move.ADMIT
     # The older log may still list a voter that is gone, or lack its replacement.
@@ -210,7 +210,7 @@ class Moves:
             # This field makes a node without data refuse this one. Never set it for a voter: a voter without data is a
             # founder, and must accept the connection to receive the log.
             "moved": has_moved and len(config.voters) > 1 and to not in config.voters,
-            "forwarded": self._settings.port not in (0, wire.parse_address(self._identity.address)[1]),
+            "forwarded": self._settings.port not in (0, parse_address(self._identity.address)[1]),
             "log_end": self._log_end,
             "voters": config.voters,
             "listed_at": member and member.address,
@@ -292,7 +292,7 @@ class Moves:
             self._answers.pop(id, None)
             self._waiting.pop(id, None)
             source = self._peers.ends_from(id).remote
-            sources[id] = "" if source == wire.parse_address(introduction["address"])[0] else source
+            sources[id] = "" if source == parse_address(introduction["address"])[0] else source
         self._saved.set_sources(sources)
         return {id: (_start(one), one["address"]) for id, one in connected.items()}
 

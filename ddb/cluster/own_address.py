@@ -20,13 +20,13 @@ import logging
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
 from ddb.net.addresses import Ends, is_numeric
 from ddb.net.peers import Peers
 from ddb.net.this_host import ThisHost, can_advertise
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.raft import Raft
 
 log = logging.getLogger("ddb.node")
@@ -113,7 +113,7 @@ class OwnAddress:
             self._adopt(self._this_host.stable(ip), "this host no longer has that address", lost[-LOST_IPS_MAX:])
 
     def _has_other_hosts(self) -> bool:
-        hosts = {wire.parse_address(member.address)[0] for member in self._raft.config.members}
+        hosts = {parse_address(member.address)[0] for member in self._raft.config.members}
         return not all(host == self._identity.host or self._this_host.has(host) for host in hosts)
 
     # --- the members can't reach the address ----------------------------------------------------------------------
@@ -165,7 +165,7 @@ class OwnAddress:
         """Advertise `host` from now on, unless one of `lost_ips` comes back."""
         identity = self._identity
         old = identity.address
-        identity.address = wire.format_address(host, wire.parse_address(old)[1])
+        identity.address = format_address(host, parse_address(old)[1])
         if identity.address != old:
             log.warning("This node now advertises %s instead of %s, because %s.", identity.address, old, why)
         self._saved.set_ips(host if is_numeric(host) and not self._this_host.has(host) else "", lost_ips)

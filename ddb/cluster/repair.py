@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
 from ddb.errors import DdbError, StartupError
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.host_port import parse_address
 from ddb.security import joining
 from ddb.security.joining import CERTIFICATE
 from ddb.security.tls import Certificate
@@ -63,11 +63,11 @@ def member_after_repair(
     while time.monotonic() < deadline:
         listed = ask(data_dir, registry, "nodes").get("nodes", []) if registry is not None else []
         for address in sorted({*known, *(node["address"] for node in listed)}):
-            status = ask(data_dir, wire.parse_address(address), "status")
+            status = ask(data_dir, parse_address(address), "status")
             if status.get("cluster") != cluster:
                 continue
             # `ready` succeeds only if a majority without this node confirms the leader, so a new member can be added.
-            if ask(data_dir, wire.parse_address(address), "ready"):
+            if ask(data_dir, parse_address(address), "ready"):
                 return None
             voters = {member["id"] for member in status["members"] if member["role"] == "voter"}
             if seen.keys() == {status["id"]} and voters == {id, status["id"]} and status["leader"] is None:

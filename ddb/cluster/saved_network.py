@@ -12,8 +12,8 @@ import logging
 from collections.abc import Sequence
 from pathlib import Path
 
-from ddb import wire
 from ddb.config import NodeSettings
+from ddb.protocol.host_port import format_address
 from ddb.storage.disk import Disk, read_file, replace_durably
 
 log = logging.getLogger("ddb.node")
@@ -68,7 +68,7 @@ class SavedNetwork:
 
     def set_options(self, settings: NodeSettings) -> None:
         """Save the options for advice after a restart without them. They are never applied automatically."""
-        registry = wire.format_address(*settings.registry) if settings.registry else self.option("-ra")
+        registry = format_address(*settings.registry) if settings.registry else self.option("-ra")
         if (settings.host, settings.advertise or "") != (self.option("--host"), self.option("--advertise")):
             self._fields.pop("lost_ips", None)  # the operator has chosen a network
         self._change({"--host": settings.host, "--advertise": settings.advertise or "", "-ra": registry})

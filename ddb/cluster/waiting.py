@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.founding import Founder
 from ddb.cluster.incarnations import Incarnations
@@ -83,7 +83,7 @@ class Waiting:
             self._began_at = now
         elif now - self._began_at >= LOG_AFTER_S and wait.what not in self._logged:
             self._logged.add(wait.what)
-            remedy = wire.printable(wait.remedy)
+            remedy = strict_json.printable(wait.remedy)
             sentence = f"This node is waiting{wait.what.removeprefix('waits')}. {remedy}"
             log.warning("This node %s. %s", wait.what, remedy, extra=plainly(sentence))
 

@@ -6,11 +6,11 @@ import logging
 import os
 import shlex
 
-from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.server import SOCKET
 from ddb.net.unix_socket import NAME_BYTES_MAX
+from ddb.protocol.host_port import format_address
 from ddb.util.launcher import command_of
 from ddb.util.terminal import plainly
 
@@ -28,7 +28,7 @@ def welcome(identity: NodeIdentity, listening_at: tuple[str, int], requires_tls:
     else:
         ip, port = listening_at
         ip = "127.0.0.1" if ip in ALL_ADDRESSES else ip
-        server = wire.format_address(ip, port)
+        server = format_address(ip, port)
         netcat = f"nc {ip} {port}"
     url = f"{'https' if requires_tls else 'http'}://{identity.address}/"
     ready = f"{identity.name} is ready. Its dashboard is at {url}"

@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import ReadOnly, StartupError
 from ddb.storage.data_directory import lock_directory
 from ddb.storage.disk import Disk, fsync_directory, read_file, replace_durably
@@ -79,7 +79,7 @@ class GrantFile:
     def save(self, grant: Grant) -> None:
         """Make `grant` durable. Raises ReadOnly if the file can't be written."""
         try:
-            replace_durably(self._disk, self.path, wire.encode(asdict(grant)) + b"\n")
+            replace_durably(self._disk, self.path, strict_json.encode(asdict(grant)) + b"\n")
         except OSError as error:
             log.error("Could not write %s: %s", self.path, error.strerror)
             raise ReadOnly("The registry can't write to its disk; free some space, then try again.") from None

@@ -6,7 +6,7 @@ import socket
 import threading
 from typing import Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import Overloaded
 from ddb.net.client_connection import ClientConnection, Responder
 from ddb.net.this_host import LOOKUP_TIMEOUT_S, is_loopback
@@ -40,7 +40,7 @@ class HostNames:
 
         def answer(resolves: bool) -> None:
             if unanswered:
-                unanswered.pop().reply(wire.encode({"ok": True, "resolves": resolves, **ends}))
+                unanswered.pop().reply(strict_json.encode({"ok": True, "resolves": resolves, **ends}))
 
         def look_up() -> None:
             resolves = host != socket.gethostname() and is_exposed(host)

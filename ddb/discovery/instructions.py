@@ -16,7 +16,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from ddb import wire
 from ddb.config import NODE_PORT, REGISTRY_DATA_DIR, default_data_dir
 from ddb.discovery.registered_node import RegisteredNode
 from ddb.errors import BadRequest
@@ -29,6 +28,7 @@ from ddb.process.commands import (
     secure_or_not,
     starting_over,
 )
+from ddb.protocol.host_port import format_address
 from ddb.security.credentials import ADMIN, Credentials
 from ddb.security.joining import Issuer, is_exposed
 from ddb.util.launcher import command_of, spelled_out
@@ -69,10 +69,10 @@ class Instructions:
         self._is_exposed = is_exposed(host)
         ips = own_ips(host) if host in ALL_ADDRESSES else []
         self.hosts = [name_or_ip(ips), *ips, socket.gethostname()] if host in ALL_ADDRESSES else [host]
-        self.addresses = [wire.format_address(one, port) for one in dict.fromkeys(self.hosts)]
+        self.addresses = [format_address(one, port) for one in dict.fromkeys(self.hosts)]
         self.address = self.addresses[0]
         # The name may resolve only on this host, and a pasted line must work the first time.
-        self._numeric = wire.format_address(ips[0], port) if ips else self.address
+        self._numeric = format_address(ips[0], port) if ips else self.address
         self._shown = self._numeric if at_terminal() else self.address
 
     def node_options(self, code: str | None, count: int = 1) -> list[list[str]]:

@@ -7,11 +7,12 @@ from dataclasses import dataclass, fields
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.discovery.host_names import source_of
 from ddb.errors import BadRequest, DdbError
 from ddb.net.client_connection import ClientConnection
 from ddb.net.this_host import is_loopback
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Contact
 from ddb.util.plural import plural
 
@@ -75,7 +76,7 @@ class RegisteredNode(Contact):
     @property
     def has_loopback_address(self) -> bool:
         """Whether this node can only be reached from its own host."""
-        return is_loopback(wire.parse_address(self.address)[0])
+        return is_loopback(parse_address(self.address)[0])
 
     def is_hidden_from(self, other: RegisteredNode) -> bool:
         """Whether `other` is on another host, where this node's address may lead elsewhere. Every host has its own
@@ -123,7 +124,7 @@ def short_string(request: Request, field: str) -> str:
 
 
 def _holdings(request: Request) -> Holdings:
-    given = wire.optional(request, "holds", {})
+    given = strict_json.optional(request, "holds", {})
     if type(given) is not dict:
         raise BadRequest("`holds` must be an object.")
     return Holdings(**{one.name: given[one.name] for one in fields(Holdings) if isinstance(given.get(one.name), int)})
@@ -132,7 +133,7 @@ def _holdings(request: Request) -> Holdings:
 def _address(request: Request) -> str:
     address = request.get("address")
     try:
-        if type(address) is not str or len(address) > 300 or wire.parse_address(address)[1] == 0:
+        if type(address) is not str or len(address) > 300 or parse_address(address)[1] == 0:
             raise BadRequest("no address")
     except DdbError:
         raise BadRequest("`address` must be the HOST:PORT at which the node can be reached.") from None

@@ -15,12 +15,13 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import BadRequest, DdbError, IdentityInUse, WrongCluster
 from ddb.net.addresses import Encrypt, Ends
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
 from ddb.net.this_host import LOOKUP_TIMEOUT_S
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import NO_OPERATION
 from ddb.security.joining import REACH_REGISTRY
@@ -56,7 +57,7 @@ class Discovery:
         on_replaced: Callable[[str], None],
         encrypt: Encrypt | None = None,
     ) -> None:
-        self.where = wire.format_address(*address)
+        self.where = format_address(*address)
         self.was_asked = False  # true once the first attempt to register has ended, with or without success
         self.registered = False  # the registry has accepted this node on the present connection
         self.warning: str | None = None  # the current problem with the registry, which `status` shows
@@ -95,13 +96,13 @@ class Discovery:
 
     def at(self, ip: str) -> str:
         """The registry's port at another IP address."""
-        return wire.format_address(ip, self._address[1])
+        return format_address(ip, self._address[1])
 
     def ask(self, request: dict[str, Any], answer: Callable[[dict[str, Any]], None]) -> None:
         """Send `request`. `answer` gets the reply, unless the connection breaks first."""
         if self._channel is not None:
             self._waiting.append(answer)
-            self._channel.send(wire.frame(wire.encode(request)))
+            self._channel.send(wire.frame(strict_json.encode(request)))
 
     def register(self) -> None:
         """Send this node's address and cluster to the registry. Call it again when either changes."""
@@ -132,7 +133,7 @@ class Discovery:
         if self._timer is not None:
             self._timer.cancel()
         if self._channel is not None:
-            self._channel.send(wire.frame(wire.encode({"op": "unregister", "id": self._introduce()["id"]})))
+            self._channel.send(wire.frame(strict_json.encode({"op": "unregister", "id": self._introduce()["id"]})))
             self._channel.close_when_flushed()
 
     def _connect(self) -> None:
@@ -180,7 +181,7 @@ class Discovery:
 
     def _on_payload(self, payload: bytes) -> None:
         try:
-            reply = wire.decode(payload)
+            reply = strict_json.decode(payload)
         except DdbError:
             self._refused(NOT_A_REGISTRY)
             return
@@ -207,7 +208,7 @@ class Discovery:
                 for n in reply["nodes"]
             }
             for contact in contacts.values():
-                wire.parse_address(contact.address)
+                parse_address(contact.address)
             # A node without a source runs on the registry's host.
             given = dict(reply.get("sources", {}))
             self.sources = {id: str(ip_address(ip)) if ip else self.ends.remote for id, ip in given.items()}

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
 
-from ddb import wire
+from ddb import strict_json
 from ddb.config import end_on_signals, registry_settings
 from ddb.discovery.founder_grant import GrantFile
 from ddb.discovery.gatekeeper import Gatekeeper
@@ -27,6 +27,7 @@ from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
 from ddb.net.this_host import own_ips
 from ddb.process import logs, own_code, parent, systemd
+from ddb.protocol.host_port import format_address
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 from ddb.storage.rescue import CHECK_EVERY_S
@@ -55,7 +56,7 @@ def run(new_registry: Callable[[GrantFile, float], RegistryService], arguments: 
     """Run the registry until SIGTERM or SIGINT. Returns the exit code."""
     settings = registry_settings(arguments)
     logs.begin(settings.log_level, "%(asctime)s %(levelname)s %(name)s: %(message)s")
-    sys.set_int_max_str_digits(wire.DIGITS_MAX)
+    sys.set_int_max_str_digits(strict_json.DIGITS_MAX)
     raise_descriptor_limit()
     try:
         with contextlib.ExitStack() as stack:
@@ -78,7 +79,7 @@ def run(new_registry: Callable[[GrantFile, float], RegistryService], arguments: 
                 instructions.started(access.encrypt is not None, settings.insecure, registry.cluster is None)
             files = registry.watch_files()
             server.serve(registry, replace(access, on_mismatch=registry.gatekeeper.on_mismatch))
-            where = wire.format_address(settings.host or server.address[0], server.address[1])
+            where = format_address(settings.host or server.address[0], server.address[1])
             listening = f"registry {LISTENING_ON} {where}, data in {settings.data_dir}"
             log.info("%s", listening, extra=AWAITED)
             if registry.cluster is not None:

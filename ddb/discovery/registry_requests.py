@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.discovery.founder_grant import Bootstrap
 from ddb.discovery.gatekeeper import Gatekeeper, Nodes
 from ddb.discovery.host_names import HostNames
@@ -112,7 +112,7 @@ class RegistryRequests:
         """The operation `bootstrap`: tell a node without a cluster whether it may found one."""
         id = short_string(request, "id")
         proposed = short_string(request, "cluster")
-        expect = wire.optional(request, "expect", 1)
+        expect = strict_json.optional(request, "expect", 1)
         if type(expect) is not int or not 1 <= expect <= NODES_MAX:
             raise BadRequest(f"`expect` must be an integer from 1 to {NODES_MAX}.")
         waiting = {node.id: node for node in nodes.values() if node.cluster is None}
@@ -151,4 +151,4 @@ class RegistryRequests:
 
 def succeed(responder: Responder, fields: Request) -> None:
     """Send a successful reply with these `fields`."""
-    responder.reply(wire.encode({"ok": True, **fields}))
+    responder.reply(strict_json.encode({"ok": True, **fields}))

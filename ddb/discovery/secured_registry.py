@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.discovery.admin_file import AdminFile
 from ddb.discovery.founder_grant import Bootstrap
 from ddb.discovery.instructions import Instructions, say
@@ -254,7 +254,7 @@ class SecuredRegistry:
                 raise BadRequest("Invalid node id. Copy the full id from the message that suggested this command.")
             self._successor, self._consent_ends_at = node, self._now() + CONSENT_S
             return {"cluster_of": node}
-        uses = wire.optional(request, "uses", 1)
+        uses = strict_json.optional(request, "uses", 1)
         if type(uses) is not int or not 1 <= uses <= USES_MAX:
             raise BadRequest(f"`uses` must be an integer from 1 to {USES_MAX}.")
         code = self._secured().invite(uses)

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.errors import BadRequest, Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
 from ddb.protocol.waiter import Continuation, Waiter
@@ -76,7 +76,7 @@ class BackupCopy:
         """Reply with the piece of the snapshot's copy that begins at the request's `offset`. While the copy is still
         being made, the reply has `"size":null`, and the client asks again."""
         number = request.get("copy", 0)
-        offset = wire.optional(request, "offset", 0)
+        offset = strict_json.optional(request, "offset", 0)
         if {type(number), type(offset)} != {int} or not (0 < number <= NUMBER_MAX and 0 <= offset < 1 << 62):
             raise BadRequest(
                 f"`copy` must be an integer from 1 to {NUMBER_MAX}, and `offset` must be a non-negative integer."
@@ -108,7 +108,7 @@ class BackupCopy:
             return
         about = {"ok": True, "rev": copy.meta.applied, "size": copy.size_bytes, "sha256": copy.sha256}
         piece = binascii.b2a_base64(read_file(self._disk, copy.path, offset, PIECE_BYTES), newline=False)
-        responder.reply(b'%b,"data":"%b"}' % (wire.encode(about)[:-1], piece))
+        responder.reply(b'%b,"data":"%b"}' % (strict_json.encode(about)[:-1], piece))
 
     @property
     def is_preparing(self) -> bool:
@@ -166,6 +166,6 @@ class BackupCopy:
         self.last = {"at": self._wall_ms(), "rev": copy.meta.applied}
         self.close()
         try:
-            replace_durably(self._disk, self._last_backup_path, wire.encode(self.last))
+            replace_durably(self._disk, self._last_backup_path, strict_json.encode(self.last))
         except OSError as error:
             log.warning("could not write %s: %s", self._last_backup_path, error.strerror)

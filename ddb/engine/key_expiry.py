@@ -34,7 +34,7 @@ from ddb.state.kv import DELETED_ROWS_MAX
 from ddb.state.table import ENDS
 from ddb.storage.expiry_index import KEYS_MAX
 from ddb.store import Store
-from ddb.wire import encode
+from ddb.strict_json import encode
 
 LOOK_EVERY_S: Final = 0.1  # how often the leader looks for keys whose time is over
 LOG_EVERY_MS: Final = 1000  # how often it logs the clock, and so how much time a restart can lose

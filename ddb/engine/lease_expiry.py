@@ -48,8 +48,8 @@ from ddb.protocol.waiter import Waiter
 from ddb.replica.reads import LEASES, LEASES_LARGE
 from ddb.replica.replica import Replica
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
+from ddb.strict_json import encode, splice
 from ddb.util.plural import plural
-from ddb.wire import encode, splice
 
 log = logging.getLogger(__name__)
 

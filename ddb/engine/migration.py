@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, CorruptLog, CorruptStore, Overloaded, ReadOnly, StartupError, TooLarge
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.grammar import BATCH_PARTS, INNER, OP, READS, Command, unwrapped
@@ -330,10 +330,10 @@ def _with_outcomes(batch: Batch, outcomes: dict[int, Command]) -> Batch:
     if batch.config is not None:
         return batch
     entries = []
-    for rev, command in enumerate(wire.decode_trusted(batch.data)["entries"], batch.first):
+    for rev, command in enumerate(strict_json.decode_trusted(batch.data)["entries"], batch.first):
         if rev in outcomes:
             command = [*command[:INNER], outcomes[rev]] if command[OP] == "once" else outcomes[rev]
-        entries.append(wire.encode(command))
+        entries.append(strict_json.encode(command))
     return encode_batch(batch.first, batch.term, batch.at_ms, entries)
 
 
@@ -387,7 +387,7 @@ class _OldStateMachine(StateMachine):
         if row is None:
             return ["delete", key]
         options = [{"lease": self.leases.of[key]}] if key in self.leases.of else []
-        return ["put", key, wire.decode_trusted(row[VALUE]), *options]
+        return ["put", key, strict_json.decode_trusted(row[VALUE]), *options]
 
     def _charge_reply(self, op: str, reply: bytes) -> None:
         """In 4.0.0, a batch that had used up its reply budget refused only those commands whose replies were long."""
@@ -411,9 +411,9 @@ class _OldStateMachine(StateMachine):
         row = self.table.row(condition["key"]) if "value" in condition else None
         if row is None or not _has_escapes(row[VALUE]):
             return condition
-        text = wire.decode_trusted(row[VALUE])
+        text = strict_json.decode_trusted(row[VALUE])
         with suppress(BadRequest):
-            if condition["value"] == wire.decode_trusted(b'"%b"' % text.encode()):
+            if condition["value"] == strict_json.decode_trusted(b'"%b"' % text.encode()):
                 return {**condition, "value": text}
         if row[REV] < self._term_began and (condition["value"] == text or condition["op"] in ("<", ">")):
             self.uncertain[self._rev] = condition["key"]
@@ -427,7 +427,7 @@ class _OldStateMachine(StateMachine):
         if not value.removeprefix(b"-").isdigit():
             name = key if len(key) <= 60 else key[:57] + "…"
             raise BadRequest(f"The value under {name!r} is not an integer, so it can't be incremented.")
-        row = self._store(rev, key, old, wire.encode(int(value) + by))
+        row = self._store(rev, key, old, strict_json.encode(int(value) + by))
         return b'{"ok":true,"value":%b,"rev":%d,"version":%d}' % (row[VALUE], rev, row[VERSION])
 
     def _txn(self, rev: int, command: Command) -> bytes:
@@ -445,7 +445,11 @@ class _OldStateMachine(StateMachine):
             if bytes_left < 0:
                 raise TooLarge(f"The results of the transaction are over {16 << 20} bytes; read less in it.")
             results.append(result)
-        return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (wire.encode(succeeded), b",".join(results), rev)
+        return b'{"ok":true,"succeeded":%b,"results":[%b],"rev":%d}' % (
+            strict_json.encode(succeeded),
+            b",".join(results),
+            rev,
+        )
 
 
 # ---------------------------------------------------------------- the snapshot
@@ -467,7 +471,7 @@ class _Strings:
         self._written: dict[tuple[int, str], bytes] = {}  # the strings that the log has, by revision and key
         for batch in batches:
             if batch.config is None and b"\\" in batch.data:
-                for rev, command in enumerate(wire.decode_trusted(batch.data)["entries"], batch.first):
+                for rev, command in enumerate(strict_json.decode_trusted(batch.data)["entries"], batch.first):
                     command = unwrapped(command)
                     # 4.0.0 replayed the puts in a txn correctly.
                     for part in command[BATCH_PARTS] if command[OP] == "batch" else [command]:
@@ -480,7 +484,7 @@ class _Strings:
         if _has_escapes(value):
             text = value[1:-1]
             if text == self._written.get((rev, key)) or not _is_own_json(value):
-                value = wire.encode_string(text.decode())
+                value = strict_json.encode_string(text.decode())
         return value, rev, created, version, checksum(key, value, rev, created, version), 0
 
 
@@ -491,7 +495,7 @@ def _has_escapes(value: bytes) -> bool:
 
 def _is_own_json(value: bytes) -> bool:
     try:
-        return wire.encode(wire.decode_trusted(value)) == value
+        return strict_json.encode(strict_json.decode_trusted(value)) == value
     except BadRequest:
         return False
 

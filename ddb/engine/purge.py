@@ -15,7 +15,7 @@ from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.engine.backup_copy import BackupCopy
 from ddb.engine.checkpoints import Checkpoints
 from ddb.engine.lease_expiry import LeaseExpiry
@@ -92,15 +92,15 @@ class Purger:
             self.checkpoints.compact(rev)  # this spares the entries that a member needs to catch up, for a minute
             yield
         sessions = self._sessions_with_old_values(key)
-        folders = [wire.printable(str(folder)) for folder in self.data.set_aside_folders()]
-        responder.reply(wire.encode({"ok": True, "rev": rev, "sessions": sessions, "folders": folders}))
+        folders = [strict_json.printable(str(folder)) for folder in self.data.set_aside_folders()]
+        responder.reply(strict_json.encode({"ok": True, "rev": rev, "sessions": sessions, "folders": folders}))
 
     def _sessions_with_old_values(self, key: str) -> list[int]:
         """The sessions with a stored reply that may show an earlier value of `key`."""
         row = self.store.row(key)
         current = b'"value":%b,"rev":%d' % (row[VALUE], row[REV]) if row else b'"value":null,"rev":0'
         # A transaction's reply names the keys that it has read. The reply to a failed condition does not name its key.
-        signs = (b'"key":%b,"value":' % wire.encode_string(key), b',"found":true,"value":')
+        signs = (b'"key":%b,"value":' % strict_json.encode_string(key), b',"found":true,"value":')
         replies = ((client, reply.replace(current, b"")) for client, reply in self.replica.machine.sessions.replies())
         return sorted({client for client, reply in replies if any(sign in reply for sign in signs)})
 
@@ -113,7 +113,7 @@ class Purger:
             yield
         if isinstance(outcomes[0], DdbError):
             raise outcomes[0]
-        reply = wire.decode_trusted(outcomes[0])
+        reply = strict_json.decode_trusted(outcomes[0])
         if not reply["ok"]:  # the leader has refused the forwarded write
             raise Overloaded(reply["message"])
         while min(self.replica.machine.applied, self.replica.raft.durable) < reply["rev"]:

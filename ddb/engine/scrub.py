@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.engine.backup_copy import BackupCopy
 from ddb.engine.checkpoints import Background, Checkpoints
 from ddb.errors import CorruptStore
@@ -172,7 +172,9 @@ class Scrubber:
                 log.warning("%r: the snapshot is intact after all, so a read must have failed", self._replica)
 
     def _reply(self, finished: bool, damage: str = "") -> None:
-        body = wire.encode({"ok": True, "finished": finished, "damage": wire.printable(damage) or self.warning})
+        body = strict_json.encode(
+            {"ok": True, "finished": finished, "damage": strict_json.printable(damage) or self.warning}
+        )
         waiters = self._waiters
         self._waiters = []
         for waiter in waiters:

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from ddb.errors import StartupError
 from ddb.net.this_host import is_loopback
-from ddb.wire import format_address
+from ddb.protocol.host_port import format_address
 
 log = logging.getLogger(__name__)
 

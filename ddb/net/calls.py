@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import Timeout
 from ddb.protocol.messages import Call, CallReply, Message
 from ddb.protocol.waiter import Waiter
@@ -38,7 +38,9 @@ class Calls:
         _, waiter = self._waiting.pop(reply.ticket, (None, None))
         if waiter is not None:
             extra = {"leader": leader} if leader is not None else {}
-            waiter.reply(wire.encode({"ok": True, **extra, **reply.reply} if reply.reply.get("ok") else reply.reply))
+            waiter.reply(
+                strict_json.encode({"ok": True, **extra, **reply.reply} if reply.reply.get("ok") else reply.reply)
+            )
 
     def disconnected(self, member: str) -> None:
         """Fail all requests that were sent to `member`. The connection has broken, so their replies will never come."""

@@ -40,7 +40,8 @@ from ddb.net.streams import Stream
 from ddb.protocol.operations import Ordering
 from ddb.protocol.phrases import CLOSED_BY_PEER, ONLY_ENCRYPTED, UNKNOWN_AUTHORITY
 from ddb.protocol.request_size import LONG_BYTES, values_in
-from ddb.wire import FrameBuffer, LineBuffer, decode, encode
+from ddb.strict_json import decode, encode
+from ddb.wire import FrameBuffer, LineBuffer
 
 PLAIN_REFUSED: Final = (
     f"This server {ONLY_ENCRYPTED} and requires credentials. With ddb, pass `--credentials FILE`. With curl, use an "

@@ -31,8 +31,8 @@ from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpEr
 from ddb.protocol.foreign_fields import ddb_word, refuse_restraint
 from ddb.protocol.operations import OPERATIONS, Action, Operation
 from ddb.protocol.unknown_fields import find_near_miss
+from ddb.strict_json import decode, decode_trusted, decode_value, encode, failure
 from ddb.util.ranges import A_TIME, seconds_in
-from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
 _ETAG = re.compile(r'"[0-9]{1,18}"')
 _ANY_ETAGS = re.compile(r'(?>[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import DdbError
 from ddb.net.addresses import Encrypt
 from ddb.net.loop import Loop
+from ddb.protocol.host_port import parse_address
 
 TIMEOUT_S: Final = 3.0
 
@@ -29,7 +30,7 @@ def inquire(
 
     def on_payload(payload: bytes) -> None:
         try:
-            reply = wire.decode(payload)
+            reply = strict_json.decode(payload)
         except DdbError:
             reply = {}
         replies.append(reply if reply.get("ok") is True else {})
@@ -38,8 +39,8 @@ def inquire(
         if len(replies) == len(requests):
             channel.close()
 
-    channel = loop.connect(wire.parse_address(address), TIMEOUT_S / 2, bind_host, encrypt)
-    channel.on_open = lambda: channel.send(b"".join(wire.frame(wire.encode(request)) for request in requests))
+    channel = loop.connect(parse_address(address), TIMEOUT_S / 2, bind_host, encrypt)
+    channel.on_open = lambda: channel.send(b"".join(wire.frame(strict_json.encode(request)) for request in requests))
     channel.on_payload = on_payload
     channel.on_close = lambda: done(
         errors[0] if errors else channel.reason, *replies, *({} for _ in requests[len(replies) :])

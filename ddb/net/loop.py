@@ -33,9 +33,9 @@ from ddb.errors import Fatal, InvariantError
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Watched, log_exception
 from ddb.net.long_requests import LongRequests
+from ddb.protocol.host_port import format_address
 from ddb.util.clock import now
 from ddb.util.turn_order import turn_order
-from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25
 """A node's timers fire more often than this. So a longer gap between two loop iterations means that the process was

@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from typing import Any, Final, Protocol
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import DdbError, IdentityInUse
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
 from ddb.net.peer_events import PeerEvents
 from ddb.net.routes import Route
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import CLOSED_HERE, OTHER_NODE
 
@@ -94,7 +95,7 @@ class Outbound:
 
     def _dial(self, address: str) -> Connection:
         return self._peers.loop.connect(
-            wire.parse_address(address),
+            parse_address(address),
             bind_host=self._peers.bind_host,
             encrypt=self._peers.events.encryption(self._peer, self._reasons.get(address, "")),
         )
@@ -104,7 +105,7 @@ class Outbound:
         return {**self._peers.events.introduction(self._peer), **route}
 
     def _introduce(self, channel: Connection, **more: bool) -> None:
-        channel.send(wire.frame(wire.encode({**self._introduction(), **more})))
+        channel.send(wire.frame(strict_json.encode({**self._introduction(), **more})))
 
     def _on_open(self) -> None:
         self._opened_at = self._peers.loop.now()
@@ -246,7 +247,9 @@ class Outbound:
         """Update this node's introduction on the open connection."""
         if self.open:
             fields = self._introduction() | {"failed": self._failed if self._route.is_detour else ""}
-            self.channel.send(wire.frame(wire.encode({"note": {name: fields.get(name) for name in NOTE_FIELDS}})))
+            self.channel.send(
+                wire.frame(strict_json.encode({"note": {name: fields.get(name) for name in NOTE_FIELDS}}))
+            )
 
     def _probe(self) -> None:
         """While on a detour, keep trying the advertised address, and tell the member each result."""
@@ -294,7 +297,7 @@ class Outbound:
 def _decoded(reply: bytes) -> dict[str, Any]:
     """The fields of `reply`, or none if it is malformed."""
     try:
-        return wire.decode(reply)
+        return strict_json.decode(reply)
     except DdbError:
         return {}
 

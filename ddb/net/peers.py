@@ -22,7 +22,7 @@ import logging
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import BadRequest, DdbError
 from ddb.net.addresses import Ends
 from ddb.net.connection import Connection
@@ -30,6 +30,7 @@ from ddb.net.loop import Loop
 from ddb.net.outbound import NOTE_FIELDS, OK, Outbound
 from ddb.net.peer_events import PeerEvents
 from ddb.protocol import codec
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import (
     Append,
     Call,
@@ -224,7 +225,7 @@ class Peers:
         if found := self._inbound.get(id):
             # Send the reason on both connections, because the member closes both as soon as either one ends.
             for channel in found.channels:
-                channel.send(wire.frame(wire.failure(error)))
+                channel.send(wire.frame(strict_json.failure(error)))
                 channel.close_when_flushed()
             self._inbound_closed(id, found.channel)
 
@@ -233,7 +234,7 @@ class Peers:
             return
         try:
             if payload.startswith(NOTE):
-                self._on_note(peer, wire.decode(payload)["note"])
+                self._on_note(peer, strict_json.decode(payload)["note"])
                 return
             message = codec.decode_message(payload, peer, self._own_id)
             if not self.isolated or _passes_isolation(message):
@@ -246,7 +247,7 @@ class Peers:
     def _on_note(self, peer: str, note: Any) -> None:
         if type(note) is not dict or type(note.get("address")) is not str:
             raise BadRequest("A peer's note must contain its `address`.")
-        wire.parse_address(note["address"])
+        parse_address(note["address"])
         inbound = self._inbound[peer]
         inbound.introduction |= {field: note.get(field) for field in NOTE_FIELDS}
         if note["address"] != inbound.contact.address:

@@ -22,7 +22,7 @@ from ddb.net.streams import LAST_CHUNK, Encoding, Event, Output, Stream, as_fram
 from ddb.protocol import unknown_fields, words
 from ddb.protocol.help import as_text
 from ddb.protocol.operations import Action, Operation, properties
-from ddb.wire import decode, decode_trusted, encode, failure, splice
+from ddb.strict_json import decode, decode_trusted, encode, failure, splice
 
 TRUE: Final = ord("t")  # every successful reply starts with `{"ok":true`, so its seventh byte tells it from an error
 BRACE: Final = ord("{")

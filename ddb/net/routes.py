@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ddb import wire
+from ddb.protocol.host_port import format_address, parse_address
 
 
 class Route:
@@ -38,9 +38,9 @@ class Route:
     def try_detour(self, hosts: Iterable[str]) -> bool:
         """The current attempt has failed, so choose the next of `hosts`. Returns False if none is left."""
         self._failed.add(self.dialled)
-        _, port = wire.parse_address(self.advertised)
+        _, port = parse_address(self.advertised)
         for host in hosts:
-            address = wire.format_address(host, port)
+            address = format_address(host, port)
             if host and address not in self._failed:
                 self.dialled = address
                 return True

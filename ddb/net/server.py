@@ -27,7 +27,7 @@ from ddb.net.connection import Connection
 from ddb.net.limits import Limiter, Limits, ThrottledWarning
 from ddb.net.loop import Loop
 from ddb.net.unix_socket import short_name
-from ddb.wire import format_address
+from ddb.protocol.host_port import format_address
 
 log = logging.getLogger(__name__)
 

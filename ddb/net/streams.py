@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Sized
 from typing import Final, Protocol
 
-from ddb.wire import splice
+from ddb.strict_json import splice
 
 STREAM_BYTES_MAX: Final = 1 << 20  # a stream with more unsent output than this takes no events until it has drained
 JOINED_BYTES_MAX: Final = 1 << 14  # events up to this total size are joined and sent as one piece

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import fields
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest
 from ddb.protocol.grammar import INNER, KEY, OP, PUT_VALUE, WRAPPERS, Command, is_plain_put
 from ddb.protocol.messages import (
@@ -100,7 +100,7 @@ def encode_config(index: int, term: int, at_ms: int, config: Configuration, last
     """Make a batch whose only entry sets the cluster's configuration to `config`. If `last` is above `index`, the entry
     spans all indexes up to `last`: see `begins_cluster`."""
     last = max(index, last)
-    text = wire.encode(config.to_json())
+    text = strict_json.encode(config.to_json())
     data = b'{"first":%d,"last":%d,"term":%d,"at":%d,"config":%b}' % (index, last, term, at_ms, text)
     return Batch(index, last, term, data, at_ms, None, config)
 
@@ -115,7 +115,7 @@ def begins_cluster(batch: Batch) -> bool:
 
 def decode_batch(data: bytes) -> Batch:
     """The batch that `data` encodes, with its commands. Raises BadRequest if it is malformed."""
-    value = wire.decode_trusted(data)
+    value = strict_json.decode_trusted(data)
     try:
         first = value["first"]
         last = value["last"]
@@ -131,7 +131,7 @@ def decode_batch(data: bytes) -> Batch:
             count = len(value["entries"])
             if count == 1 and len(data) > LARGE_BYTES:
                 commands = [with_text(commands[0], data[data.index(b'"entries":[') + 11 : -2])]
-            if len(data) > count * LONG_ENTRY_BYTES and wire.BACKSLASH not in data:
+            if len(data) > count * LONG_ENTRY_BYTES and strict_json.BACKSLASH not in data:
                 _quote_strings(commands)
         if not (type(first) is type(last) is type(term) is type(at_ms) is int and count and last - first + 1 == count):
             raise ValueError("invalid or inconsistent header fields")
@@ -149,11 +149,11 @@ def with_text(command: Command, entry: bytes) -> Command:
     if len(entry) <= LARGE_BYTES:
         return command
     if command[OP] in WRAPPERS:
-        head = wire.encode(command[:INNER])[:-1] + b","
+        head = strict_json.encode(command[:INNER])[:-1] + b","
         if entry.startswith(head):
             return [*command[:INNER], with_text(command[INNER], entry[len(head) : -1])]
     elif is_plain_put(command):
-        head = b'["put",%b,' % wire.encode_string(command[KEY])
+        head = b'["put",%b,' % strict_json.encode_string(command[KEY])
         if entry.startswith(head):
             return ["put", command[KEY], entry[len(head) : -1]]
     return command
@@ -196,7 +196,7 @@ def encode_message(message: Message) -> bytes:
         return b'{"m":"forward","term":%d,"ticket":%d,"deadlines":%b,%b%b}' % (
             message.term,
             message.ticket,
-            wire.encode(message.deadlines_ms),
+            strict_json.encode(message.deadlines_ms),
             b'"small":true,' if message.small else b"",
             _encode_sized_list(b"entries", message.entries),
         )
@@ -221,8 +221,10 @@ def decode_message(payload: bytes, src: str, dst: str) -> Message:
             head, _, data = payload.partition(b',"data":"')
             if not data.endswith(b'"}'):
                 raise ValueError("missing snapshot data")
-            return _decode_fields(wire.decode_trusted(head + b"}"), src, dst, binascii.unhexlify(memoryview(data)[:-2]))
-        value = wire.decode_trusted(payload)
+            return _decode_fields(
+                strict_json.decode_trusted(head + b"}"), src, dst, binascii.unhexlify(memoryview(data)[:-2])
+            )
+        value = strict_json.decode_trusted(payload)
         if type(value) is not dict:
             raise ValueError("expected a JSON object")
         return _decode_fields(value, src, dst)
@@ -257,7 +259,7 @@ def _encode_append(m: Append) -> bytes:
 
 
 def _decode_append(payload: bytes, src: str, dst: str) -> Append:
-    if wire.LF in payload:
+    if strict_json.LF in payload:
         raise ValueError("unexpected line feed")  # the batches go into the log file, which has one record per line
     if plain := _PLAIN_APPEND.match(payload):
         term, prev_index, prev_term, commit, round_, size = map(int, plain.groups(b"0"))
@@ -284,7 +286,7 @@ def _decode_forward(payload: bytes, src: str, dst: str) -> Forward:
     deadlines_ms = tuple(map(_whole, value["deadlines"]))
     if len(deadlines_ms) != len(entries):
         raise ValueError("expected one deadline per entry")
-    commands = tuple(map(wire.decode_trusted, entries))
+    commands = tuple(map(strict_json.decode_trusted, entries))
     is_small = value.get("small") is True
     return Forward(src, dst, _whole(value["term"]), _whole(value["ticket"]), deadlines_ms, entries, commands, is_small)
 
@@ -303,7 +305,7 @@ def _split_sized_list(payload: bytes, name: bytes) -> tuple[dict[str, Any], tupl
     reach the log.
     """
     begin = payload.index(b',"%b":[' % name)
-    value = wire.decode_trusted(payload[:begin] + b"}")
+    value = strict_json.decode_trusted(payload[:begin] + b"}")
     position = begin + len(name) + 5
     texts: list[bytes] = []
     for size in value["sizes"]:
@@ -376,7 +378,7 @@ _FIELDS: Final = {
 
 
 def _encode_fields(message: Message) -> bytes:
-    return wire.encode({"m": _NAMES[type(message)], **{n: getattr(message, n) for n in _FIELDS[type(message)]}})
+    return strict_json.encode({"m": _NAMES[type(message)], **{n: getattr(message, n) for n in _FIELDS[type(message)]}})
 
 
 def _decode_fields(value: dict[str, Any], src: str, dst: str, *data: bytes) -> Message:

@@ -37,7 +37,7 @@ from ddb.protocol.operations import OPERATIONS
 from ddb.protocol.queue_keys import CLAIM, PLACE_LENGTH, PRIORITY, PRIORITY_MAX, queue_prefix
 from ddb.protocol.spelling import suggestion
 from ddb.protocol.unknown_fields import check_unknown
-from ddb.wire import check_own, encode, encode_string, optional
+from ddb.strict_json import check_own, encode, encode_string, optional
 
 KEY_BYTES_MAX: Final = 4096
 SHORT_KEY_LENGTH_MAX: Final = KEY_BYTES_MAX // 4  # a key of this many characters always fits, at 4 bytes each in UTF-8

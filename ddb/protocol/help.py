@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest
 from ddb.protocol import hints, words
 from ddb.protocol.fields import meaning
@@ -118,7 +118,7 @@ def _explanation(entry: Entry) -> list[str]:
 
 
 def _example(entry: Entry) -> str:
-    return wire.encode(entry["example"]).decode()
+    return strict_json.encode(entry["example"]).decode()
 
 
 def _fields(op: str, names: Iterable[str], required: tuple[str, ...] = ()) -> list[dict[str, Any]]:

@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 
 from ddb.errors import CorruptStore
 from ddb.protocol.grammar import OP, Command, conditions_in, unwrapped
-from ddb.wire import VALUES_MAX
+from ddb.strict_json import VALUES_MAX
 
 ROW_BYTES: Final = 1024
 SMALL_ROWS: Final = 128

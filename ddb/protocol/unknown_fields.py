@@ -16,7 +16,7 @@ from ddb.errors import BadRequest
 from ddb.protocol.foreign_fields import NAME_MAX, refuse_foreign
 from ddb.protocol.operations import SESSION_FIELDS, Action, Operation, Retry
 from ddb.protocol.spelling import near_miss, nearest
-from ddb.wire import encode
+from ddb.strict_json import encode
 
 IGNORED_MAX: Final = 10  # a reply names at most this many ignored fields
 # The search for near misses is slow, so a write with more unknown fields than this is refused.

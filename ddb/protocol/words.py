@@ -11,7 +11,8 @@ A word is one of:
 Invariants:
 - The parser never guesses. It refuses a word too many, an unknown field, a field that is given twice, and a value like
   3.10, which may be a number or a version.
-- It rewrites the words as JSON, and `wire.decode` reads that. So words have the same limits as every other request.
+- It rewrites the words as JSON, and `strict_json.decode` reads that. So words have the same limits as every other
+  request.
 - No line takes more than linear time.
 """
 
@@ -22,7 +23,7 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, TooLarge
 from ddb.protocol import hints
 from ddb.protocol.fields import TIMES, is_text
@@ -135,8 +136,8 @@ def _value(text: str, at: int, name: str, is_string: bool) -> tuple[bytes, int]:
         raise BadRequest(f"`{name}` has a stray quote, so nothing was done. {QUOTING}")
     if is_string or not _SCALAR.fullmatch(word):
         if name in TIMES and (time_s := seconds_in(word)) is not None:
-            return wire.encode(time_s), at + len(word)
-        return wire.encode_string(word), at + len(word)
+            return strict_json.encode(time_s), at + len(word)
+        return strict_json.encode_string(word), at + len(word)
     if name == "value":
         _refuse_altered_number(word)
     return word.encode(), at + len(word)
@@ -144,7 +145,7 @@ def _value(text: str, at: int, name: str, is_string: bool) -> tuple[bytes, int]:
 
 def _refuse_altered_number(word: str) -> None:
     """Refuse a value that would not read back as it was typed, such as the version 3.10 or the hash 1234e56."""
-    stored = wire.encode(wire.decode_value(word.encode())).decode()
+    stored = strict_json.encode(strict_json.decode_value(word.encode())).decode()
     if stored != word:
         raise BadRequest(
             f"`{word[:60]}` would be stored as the number {stored}. Enter it in that form, or use double quotes to "
@@ -156,25 +157,25 @@ def _end_of_json(text: str, at: int, name: str) -> int:
     """The position after the string, object or list that begins at `at`. Its syntax is checked later."""
     tokens = _STRING_OR_BRACKET.finditer(text, at)
     depth = 0
-    for token in islice(tokens, 2 * wire.VALUES_MAX):  # a value has at most two tokens, which are its brackets
+    for token in islice(tokens, 2 * strict_json.VALUES_MAX):  # a value has at most two tokens, which are its brackets
         first = text[token.start()]
         depth += (first in "[{") - (first in "]}")
         if depth == 0:
             return token.end()
     if next(tokens, None):
-        raise TooLarge(f"`{name}` has more than {wire.VALUES_MAX} values; split it.")
+        raise TooLarge(f"`{name}` has more than {strict_json.VALUES_MAX} values; split it.")
     raise BadRequest(f"`{name}` is missing a closing bracket or quote. If it is text, put it in double quotes.")
 
 
 def _decoded(op: str, fields: dict[str, bytes]) -> dict[str, Any]:
     members = [b'"%b":%b' % (name.encode(), value) for name, value in fields.items()]
     try:
-        return wire.decode(b"{%b}" % b",".join([b'"op":"%b"' % op.encode(), *members]))
+        return strict_json.decode(b"{%b}" % b",".join([b'"op":"%b"' % op.encode(), *members]))
     except BadRequest:
         # The error counts characters in JSON that the person has never seen. So find the field that is to blame.
         for name, value in fields.items():
             try:
-                wire.decode_value(value)
+                strict_json.decode_value(value)
             except BadRequest as error:
                 raise BadRequest(f"`{name}`: {error.message.replace('The message', 'The value')}") from None
         raise

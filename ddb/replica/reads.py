@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import CorruptStore, DdbError, NoLeader, Overloaded
 from ddb.protocol.grammar import OP, Command, unwrapped
 from ddb.protocol.request_size import SMALL_ROWS, rows_touched
@@ -265,7 +265,7 @@ class Reads:
         except DdbError as error:
             waiter.fail(error)
             return 0
-        waiter.reply(wire.splice(body, field) if field else body)
+        waiter.reply(strict_json.splice(body, field) if field else body)
         return len(body)
 
     @property

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from ddb import wire
+from ddb import strict_json
 from ddb.protocol.messages import DiskFull, FreeSpace, Member, Message, Role
 from ddb.raft import Raft
 
@@ -101,7 +101,7 @@ class ReplicaState:
         leader has changed since the last call."""
         raft = self.raft
         leader = self.leader
-        self.leader_field = b'"leader":%b' % wire.encode_string(leader.address) if leader else b""
+        self.leader_field = b'"leader":%b' % strict_json.encode_string(leader.address) if leader else b""
         if raft.term == self._term and raft.leader == self._leader_id:
             return False
         # A failed election raises the term and brings no leader. It must not reset the time since the last leader.

@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, DdbError, NoLeader, Overloaded, ReadOnly, Timeout
 from ddb.protocol import codec
 from ddb.protocol.commands import well_formed
@@ -332,7 +332,7 @@ class Writes:
         # to A. A has just lost the leadership, and returns x=1 as not done. If A were elected again and accepted x=2,
         # then B's second attempt at x=1 would overwrite x=2.
         leads_that_term = self._state.is_leader and m.term == raft.term
-        commands = m.commands or [wire.decode_trusted(entry) for entry in m.entries]
+        commands = m.commands or [strict_json.decode_trusted(entry) for entry in m.entries]
         for position, (entry, command) in enumerate(zip(m.entries, commands, strict=True)):
             if len(entry) > LONG_BYTES:
                 self.keep_alive()
@@ -388,7 +388,7 @@ class Writes:
             if body == NOT_DONE:
                 not_done.append(write)
             else:
-                write.waiter.reply(wire.splice(body, field) if field else body)
+                write.waiter.reply(strict_json.splice(body, field) if field else body)
         if not_done:
             self._queue_again(not_done)
             # The member that returned the writes no longer leads. Forget it, or the writes would bounce between the two
@@ -526,7 +526,7 @@ class Writes:
         for write in self.queue.take_all():
             if has_traceback(inner := unwrapped(write.command)):  # it would use up the space that workers need
                 inner.pop()
-                write.entry = wire.encode(write.command)
+                write.entry = strict_json.encode(write.command)
             needed = space_needed(write.command)
             if not held and needed <= space and self._is_in_budget(write, space, now):
                 self.queue.add(write)
@@ -609,7 +609,7 @@ class _ForwardedGroup:
         self.bytes_left -= len(body)
         # Once the limit is reached, a short error replaces each long reply, so that the message still fits in a frame.
         if self.bytes_left < 0 and len(body) > 1000:
-            body = wire.failure(
+            body = strict_json.failure(
                 Timeout(
                     "The replies to a batch of forwarded writes exceeded the size limit; this write may or may not "
                     "have been applied."
@@ -642,4 +642,4 @@ class _ForwardedPart:
             self.group.take(self.position, body)
 
     def fail(self, error: DdbError) -> None:
-        self.reply(wire.failure(error))
+        self.reply(strict_json.failure(error))

@@ -18,9 +18,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from ddb.errors import BadRequest
+from ddb.strict_json import encode
 from ddb.util import text
 from ddb.util.paths import expanded
-from ddb.wire import encode
 
 if TYPE_CHECKING:
     import ssl

@@ -41,9 +41,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.net.addresses import ALL_ADDRESSES, dial, why
+from ddb.protocol.host_port import format_address
 from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_host, is_of
 from ddb.security.tls import BEGIN, NO_TLS, Certificate, first_certificate, machine_of, name_in, reason_of, unverified
 from ddb.storage.disk import Disk, replace_durably
@@ -428,7 +429,7 @@ def _join(
     The first connection is unverified, and only fetches the authority's certificate, whose fingerprint must begin with
     `prefix`. The second verifies the registry against that authority, and sends `request()` with its secret.
     """
-    where = wire.format_address(*registry)
+    where = format_address(*registry)
     give_up_at = time.monotonic() + patience_s
     logged = ""
     while True:
@@ -484,13 +485,13 @@ def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[
         return encrypted
 
     with dial(address, REPLY_TIMEOUT_S, None, None if context is None else encrypt) as connection:
-        connection.sendall(wire.frame(wire.encode(request)))
+        connection.sendall(wire.frame(strict_json.encode(request)))
         parser = wire.FrameBuffer(1 << 20)
         while not (payloads := parser.feed(connection.recv(1 << 16) or b"?")) and parser.error is None:
             pass
     if not payloads:
-        raise StartupError(f"The server at {wire.format_address(*address)} did not send a valid ddb response.")
-    reply = wire.decode(payloads[0])
+        raise StartupError(f"The server at {format_address(*address)} did not send a valid ddb response.")
+    reply = strict_json.decode(payloads[0])
     if reply.get("ok") is not True:
         raise StartupError(str(reply.get("message")))
     return reply

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster import upgrades
 from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.identity import NodeIdentity
@@ -268,4 +268,4 @@ def named_member(config: Configuration, request: Request, field: str, advice: st
 
 
 def _leads(leader: Member) -> bytes:
-    return wire.encode({"ok": True, "leader": leader.address, "name": leader.name})
+    return strict_json.encode({"ok": True, "leader": leader.address, "name": leader.name})

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.errors import BadRequest, NoLeader, Unauthorized
@@ -212,7 +212,7 @@ class Authentication:
             responder.connection.await_reply(responder)
             replica.reads.confirm(responder, lambda: attempt(lambda: then(look_up()), responder))
         elif op == "metrics":
-            responder.reply(wire.encode({"ok": True, "text": LEADERLESS_METRICS}))
+            responder.reply(strict_json.encode({"ok": True, "text": LEADERLESS_METRICS}))
         else:
             raise NoLeader(NEW if is_new else LEADERLESS.format(self._identity.address), unchecked=True)
 
@@ -240,7 +240,7 @@ class Authentication:
         changed = {}
         for batch in log.batches(self._replica.machine.applied):
             data = batch.data or log.bytes_of(batch.first)
-            entries = wire.decode_trusted(data).get("entries", ()) if b'["user_' in data else ()
+            entries = strict_json.decode_trusted(data).get("entries", ()) if b'["user_' in data else ()
             for revision, command in enumerate(entries, batch.first):
                 match unwrapped(command):
                     case ["user_allow" | "user_remove", name, *_]:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ddb import web, wire
+from ddb import strict_json, web
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.engine.engine import Engine
@@ -267,7 +267,7 @@ class NodeService:
                 "restored": raft.log.last_index > EARLIEST_US and self._fence.verdict is False,
                 "ancestors": raft.config.ancestors,
             }
-        responder.reply(wire.encode(reply))
+        responder.reply(strict_json.encode(reply))
 
     def _ready(self, request: Request, responder: Responder) -> None:
         """Handle `ready`: succeed if this node can serve linearizable reads.
@@ -288,7 +288,7 @@ class NodeService:
         if not state.is_leader and state.leader is not None and request.get("forward") is not False:
             self._forwarding.ask_leader(request, responder)
         else:
-            responder.reply(wire.encode({"ok": True, **self.status.members(), "rev": state.raft.config_index}))
+            responder.reply(strict_json.encode({"ok": True, **self.status.members(), "rev": state.raft.config_index}))
 
     # --- requests of members ------------------------------------------------------------------------------------
 
@@ -299,9 +299,9 @@ class NodeService:
         reply_by = call.deadline_ms / 1000 or now + TIMEOUT_S
 
         def reply(body: bytes) -> None:
-            self._send(CallReply(call.dst, call.src, call.ticket, wire.decode_trusted(body)))
+            self._send(CallReply(call.dst, call.src, call.ticket, strict_json.decode_trusted(body)))
 
-        responder = Continuation(reply_by, reply, lambda error: reply(wire.failure(error)))
+        responder = Continuation(reply_by, reply, lambda error: reply(strict_json.failure(error)))
         try:
             begin = self._handler_between_members(call.request.get("op"))
             if self._is_leaving:
@@ -360,7 +360,7 @@ def _answer(fields: Callable[..., Request]) -> Begin:
     """Make a handler that replies at once, with the fields that `fields(request)` returns."""
 
     def handle(request: Request, responder: Responder, **user: int) -> None:
-        responder.reply(wire.encode({"ok": True, **fields(request, **user)}))
+        responder.reply(strict_json.encode({"ok": True, **fields(request, **user)}))
 
     return handle
 

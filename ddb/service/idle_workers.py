@@ -16,7 +16,7 @@ from typing import Final
 from ddb.net.streams import Event, Stream
 from ddb.protocol.queue_keys import ItemKey
 from ddb.state.queues import Queues
-from ddb.wire import encode
+from ddb.strict_json import encode
 
 PATIENCE_S: Final = 0.25
 

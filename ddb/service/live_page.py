@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
@@ -48,7 +48,7 @@ class LivePage:
         id = raft.id if request.get("name") is None else named_member(raft.config, request, "name").id
         if id == raft.id:
             more = {"timeline": self._timeline()} if request.get("timeline") is True else {}
-            responder.reply(wire.encode({"ok": True, "samples": list(self._health.samples), **more}))
+            responder.reply(strict_json.encode({"ok": True, "samples": list(self._health.samples), **more}))
         else:
             self._calls.ask(id, request, 0, responder)
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.activity.activity import Work
 from ddb.cluster.identity import NodeIdentity
 from ddb.engine.engine import Engine
@@ -59,7 +59,7 @@ class Metrics:
         """Handle `metrics`. If queues and jobs can't be counted now, they are left out: a 0 would say all is well."""
 
         def reply(*of_work: Metric) -> None:
-            responder.reply(wire.encode({"ok": True, "text": prometheus.text([*of_node, *of_work])}))
+            responder.reply(strict_json.encode({"ok": True, "text": prometheus.text([*of_node, *of_work])}))
 
         def survey() -> Iterator[None]:
             readable = self._surveys.readable(user)

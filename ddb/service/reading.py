@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.engine.engine import Engine
 from ddb.engine.overdue_keys import STANDS_FOR
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
@@ -80,7 +80,7 @@ class Reading:
         asked = ["count", {"start": prefix, "end": prefix_end(prefix)}] if prefix else NOTHING
 
         def survey(body: bytes) -> None:
-            reply = wire.decode_trusted(body)
+            reply = strict_json.decode_trusted(body)
             del reply["count"]
             self._surveys.add(self._surveys.work_status(prefix, user, reply, responder), responder)
 
@@ -117,7 +117,7 @@ class Reading:
             start = body.index(_VALUE_FIELD)
             body = body[:start] + body[start + len(_VALUE_FIELD) + len(value) :]
             fields |= {"preview": value[:PREVIEW_BYTES].decode(errors="ignore"), "bytes": len(value)}
-        return wire.splice(body, wire.encode(fields)[1:-1])
+        return strict_json.splice(body, strict_json.encode(fields)[1:-1])
 
     def _count(self, range: Request, responder: Responder, body: bytes) -> None:
         """Count the keys of a large range in a worker thread, and reply with the result.
@@ -134,7 +134,7 @@ class Reading:
             elif error is not None:
                 raise error
             else:
-                responder.reply(wire.encode({**wire.decode_trusted(body), "count": count}))
+                responder.reply(strict_json.encode({**strict_json.decode_trusted(body), "count": count}))
 
         self._checkpoints.count(range["start"], range["end"], counted)
 
@@ -159,6 +159,6 @@ class Reading:
             machine = self._replica.machine
             users = sorted(machine.users.by_id.values(), key=lambda user: user.name)
             shown = [{"name": user.name, "allow": user.rights.by_prefix} for user in users]
-            return wire.encode({"ok": True, "users": shown, "rev": machine.applied})
+            return strict_json.encode({"ok": True, "users": shown, "rev": machine.applied})
 
         self._reads.confirm(responder, listed, USERS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.voters import MemberHealth, failures_survived, is_spare
@@ -166,7 +166,7 @@ class Status:
     def warnings(self) -> list[str]:
         """The warnings for operators. Each says what is wrong, and what to do about it."""
         found = (*self._cluster_warnings(), *self._engine.warnings(), *self._own_warnings())
-        return [wire.printable(warning) for warning in found]
+        return [strict_json.printable(warning) for warning in found]
 
     @property
     def is_port_exposed(self) -> bool:
@@ -212,7 +212,7 @@ class Status:
             size += len(data)
             if len(entries) >= limit or (entries and size > LOG_BYTES_MAX):
                 break
-            batch = wire.decode_trusted(data)
+            batch = strict_json.decode_trusted(data)
             common = {"term": batch["term"], "at": batch["at"]}
             if "config" in batch:
                 entries.append({"index": batch["first"], **common, "config": batch["config"]})

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.activity.activity import Work
 from ddb.activity.census import JOBS
 from ddb.engine.engine import Engine
@@ -102,7 +102,7 @@ class Surveys:
         for name, value in total._asdict().items():
             if not (prefix and name.endswith("_jobs")):
                 reply |= value.fields(name) if isinstance(value, Age) else {name: value}
-        waiter.reply(wire.encode(reply))
+        waiter.reply(strict_json.encode(reply))
 
 
 def _advance(steps: Iterator[None], waiter: Waiter) -> bool:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, ShuttingDown
 from ddb.net.client_connection import Responder
 from ddb.net.streams import STREAM_BYTES_MAX, Event, Stream
@@ -91,7 +91,7 @@ def prepare_watch(request: dict[str, Any]) -> WatchRequest:
     if (key is None) is (prefix is None):
         raise BadRequest('Specify either a `key` or a `prefix` to watch (the prefix "" matches all keys).')
     name: str = key_range(request)["start"]
-    keys_only = wire.optional(request, "keys_only", False)
+    keys_only = strict_json.optional(request, "keys_only", False)
     if type(keys_only) is not bool:
         raise BadRequest("`keys_only` must be true or false.")
     return WatchRequest(name, key is None, first, keys_only=keys_only)
@@ -245,7 +245,7 @@ class Watchers:
         """End a watch with an error event."""
         log.info("closing the watch on %r at revision %d: %s", watcher.wanted.name, watcher.seen, error.message)
         body = {"event": "error", "error": error.code, "message": error.message, **error.fields}
-        watcher.stream.send([Event(b"error", wire.encode(body), None)])
+        watcher.stream.send([Event(b"error", strict_json.encode(body), None)])
         watcher.stream.close()
         self._forget(watcher)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BY_CODE, BadRequest, DdbError, Forbidden, Internal
 from ddb.net.client_connection import Responder
 from ddb.net.http_api import ANY_REV
@@ -84,7 +84,7 @@ class Writing:
         revisions = request.pop(ANY_REV)
 
         def write(body: bytes) -> None:
-            rev = wire.decode_trusted(body)["rev"]
+            rev = strict_json.decode_trusted(body)["rev"]
             if rev in revisions:
                 request["if"][0]["rev"] = rev
             attempt(partial(self.write, request, responder, user), responder)
@@ -156,17 +156,17 @@ class RangeDelete:
 
     def reply(self, body: bytes) -> None:
         """Handle the result of deleting one part of the range: delete the next part, or answer the client."""
-        reply = wire.decode_trusted(body)
+        reply = strict_json.decode_trusted(body)
         if not reply["ok"]:
             # If the failed step has certainly deleted nothing, report the earlier steps as a partial success.
             is_definite = BY_CODE.get(reply["error"], Internal).definite
-            self._responder.reply(wire.encode(self._latest) if self._latest and is_definite else body)
+            self._responder.reply(strict_json.encode(self._latest) if self._latest and is_definite else body)
             return
         self._deleted += reply["deleted"]
         following = reply.pop("next")
         self._latest = {**reply, "deleted": self._deleted, "more": following is not None}
         if following is None or self._loop.now() > self._answer_at:
-            self._responder.reply(wire.encode(self._latest))
+            self._responder.reply(strict_json.encode(self._latest))
         else:
             self._next = following
             self._loop.post(self._go_on)
@@ -180,6 +180,6 @@ class RangeDelete:
         """Handle the failure of a step. If it has certainly deleted nothing, report the earlier steps as a partial
         success. Otherwise pass the error on."""
         if self._latest and error.definite:
-            self._responder.reply(wire.encode(self._latest))
+            self._responder.reply(strict_json.encode(self._latest))
         else:
             self._responder.fail(error)

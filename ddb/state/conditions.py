@@ -12,7 +12,7 @@ from typing import Any, Final
 from ddb.errors import TooLarge
 from ddb.protocol.grammar import LIMITS_LEVEL
 from ddb.state.table import REV, VALUE, VERSION, ReadableTable, Row
-from ddb.wire import decode_trusted, encode
+from ddb.strict_json import decode_trusted, encode
 
 _COMPARE: Final[dict[str, Callable[[Any, Any], bool]]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
 

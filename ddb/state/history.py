@@ -37,7 +37,7 @@ from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
 from ddb.state.kv import Change
 from ddb.state.queries import answer, get_reply
 from ddb.state.table import CHECKSUM, CREATED, REV, VALUE, Row, Rows, Table
-from ddb.wire import encode, encode_string, optional, splice
+from ddb.strict_json import encode, encode_string, optional, splice
 
 log = logging.getLogger(__name__)
 

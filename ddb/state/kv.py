@@ -69,7 +69,7 @@ from ddb.state.table import (
     checksum,
 )
 from ddb.state.users import User, Users
-from ddb.wire import decode_trusted, encode, encode_string, failure
+from ddb.strict_json import decode_trusted, encode, encode_string, failure
 
 Change = tuple[int, str, Row | None, Row | None, int, str, int]
 """One change to one key: `(rev, key, new row, old row, session, user, old end)`. The new row is None for a deletion,

@@ -22,7 +22,7 @@ from typing import Final
 
 from ddb.errors import BadRequest, Overloaded, TooLarge
 from ddb.state.system_records import SystemRecords
-from ddb.wire import decode_trusted
+from ddb.strict_json import decode_trusted
 
 LEASES_MAX: Final = 100_000
 # Attaching more keys than this to one lease fails with TooLarge, because a single log entry must delete them all.

@@ -45,7 +45,7 @@ from ddb.state.queue_numbers import Numbers, counter_value
 from ddb.state.queue_orders import completing, dropping, getting, moving
 from ddb.state.queue_priorities import Priorities
 from ddb.state.table import ENDS, REV, VALUE, Row, Table
-from ddb.wire import decode_trusted, encode
+from ddb.strict_json import decode_trusted, encode
 
 BACKOFF_MS_MAX: Final = 3600 * 1000  # a backoff doubles up to this
 CLEARED_ROWS_MAX: Final = 1000  # one step of a clear, retry or promote looks at this many keys

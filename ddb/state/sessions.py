@@ -28,7 +28,7 @@ from typing import Final
 
 from ddb.errors import Overloaded, SessionExpired, TooLarge, invariant
 from ddb.state.system_records import SystemRecords
-from ddb.wire import decode_trusted
+from ddb.strict_json import decode_trusted
 
 SESSIONS_MAX: Final = 10_000
 REPLIES_MAX: Final = 64  # a session that stores this many replies drops the one with the lowest seq for a new one

@@ -17,7 +17,7 @@ from typing import Final
 from ddb.errors import BadRequest, Overloaded, Unauthorized
 from ddb.state.rights import Rights
 from ddb.state.system_records import SystemRecords
-from ddb.wire import decode_trusted, encode
+from ddb.strict_json import decode_trusted, encode
 
 REVOKED: Final = "This token is invalid or was revoked; ask an administrator for new credentials."
 USERS_MAX: Final = 10_000

@@ -40,7 +40,7 @@ from ddb.storage import log_segment
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory
 from ddb.storage.log_record import Cut, Header, Record, encode, encode_group
 from ddb.storage.log_segment import RESERVE_BYTES, Segment, corrupt, disk_full
-from ddb.wire import LF
+from ddb.strict_json import LF
 
 # Positions in the pair (index, term) that identifies an entry.
 INDEX: Final = 0

@@ -31,7 +31,7 @@ from functools import lru_cache
 from typing import Final
 from zlib import crc32
 
-from ddb import wire
+from ddb import strict_json
 from ddb.protocol.messages import Batch, Configuration, HardState
 
 FORMAT: Final = 2
@@ -133,15 +133,15 @@ def encode(record: Header | HardState | Cut) -> bytes:
     if isinstance(record, HardState):  # a fast path, because nearly every sync of the log writes a HardState
         return b'%b,"commit":%d}' % (_term_and_vote(record.term, record.vote), record.commit)
     if isinstance(record, Cut):
-        return wire.encode({"cut": {"index": record.index, "term": record.term}})
+        return strict_json.encode({"cut": {"index": record.index, "term": record.term}})
     fields = {"term": record.hard_state.term, "vote": record.hard_state.vote, "after": list(record.after)}
-    return wire.encode({"ddb": FORMAT, "segment": record.segment, **fields})
+    return strict_json.encode({"ddb": FORMAT, "segment": record.segment, **fields})
 
 
 @lru_cache(1)
 def _term_and_vote(term: int, vote: str | None) -> bytes:
     """The start of a HardState's JSON, with the term and the vote. It is cached, because these two seldom change."""
-    return wire.encode({"term": term, "vote": vote})[:-1]
+    return strict_json.encode({"term": term, "vote": vote})[:-1]
 
 
 def decode(payload: bytes) -> Record:

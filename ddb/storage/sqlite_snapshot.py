@@ -50,7 +50,7 @@ from ddb.storage.sqlite_rows import (
     ends_column,
     insert,
 )
-from ddb.wire import decode_trusted, encode
+from ddb.strict_json import decode_trusted, encode
 
 FORMAT: Final = 5  # of a new file; the first checkpoint after a write with a `ttl` raises it to ENDS_FORMAT
 SQLITE_OLDEST: Final = (3, 25)  # the first with window functions, which sqlite_history.py uses

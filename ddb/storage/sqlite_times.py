@@ -11,7 +11,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from ddb.storage.sqlite_history import CHANGE_BITS, Kept
-from ddb.wire import decode_trusted, encode
+from ddb.strict_json import decode_trusted, encode
 
 IN_HISTORY: Final = (
     f"SELECT id >> {CHANGE_BITS}, at FROM history "

@@ -23,7 +23,7 @@ from ddb.storage.fair_shares import fitting
 from ddb.storage.sqlite_history import in_statements
 from ddb.storage.sqlite_rows import execute_in, in_range, insert
 from ddb.storage.version_gaps import VersionGaps
-from ddb.wire import decode_trusted, encode
+from ddb.strict_json import decode_trusted, encode
 
 VERSION_BYTES: Final = 500  # what a version counts as, besides its key and values; this also limits their number
 LISTED_AT_FIRST: Final = 128  # a read lists this many versions, and then eight times as many at each step

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final, NamedTuple
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest
 from ddb.net.calls import Calls
 from ddb.protocol.waiter import Continuation, Waiter
@@ -97,7 +97,7 @@ class RecentEvents:
         except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
             raise BadRequest("The events are malformed.") from None
         self._keep(events)
-        waiter.reply(wire.encode({"ok": True, "clock": self._now()}))
+        waiter.reply(strict_json.encode({"ok": True, "clock": self._now()}))
 
     def share(self, members: Collection[str]) -> None:
         """Send the connected `members` the next events that they may lack."""
@@ -117,7 +117,7 @@ class RecentEvents:
                 events[id] = event._replace(at=event.at + peer.ahead_s)._asdict()
 
         def answered(body: bytes) -> None:
-            clock = wire.decode_trusted(body).get("clock")
+            clock = strict_json.decode_trusted(body).get("clock")
             now = self._now()
             if type(clock) is not float:  # the member is shutting down
                 peer.unsent.clear()

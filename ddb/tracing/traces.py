@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, DdbError
 from ddb.net.calls import Calls
 from ddb.net.client_connection import Responder
@@ -87,7 +87,7 @@ class Traces:
                 raise BadRequest(
                     "`after` must be the `last` value from the previous reply, and `revs` must be a list of revisions."
                 )
-            responder.reply(wire.encode({"ok": True, **self._report(after, revs)}))
+            responder.reply(strict_json.encode({"ok": True, **self._report(after, revs)}))
         elif rev is not None:
             if type(rev) is not int:
                 raise BadRequest("`rev` must be the revision of a write.")
@@ -212,7 +212,7 @@ class Traces:
             del member.seen[next(iter(member.seen))]
 
     def _broadcast(self, event: dict[str, Any]) -> None:
-        encoded = Event(event["event"].encode(), wire.encode(event), None)
+        encoded = Event(event["event"].encode(), strict_json.encode(event), None)
         if event["event"] != "state":
             self._latest.append(encoded)
         for reader in self._readers:
@@ -265,7 +265,7 @@ class _Member:
 
     def reply(self, body: bytes) -> None:
         """Handle the member's encoded reply to a poll."""
-        reply = wire.decode_trusted(body)
+        reply = strict_json.decode_trusted(body)
         if reply.get("ok") is False:
             self.done = True  # the member is shutting down
         else:

@@ -7,8 +7,8 @@ import pytest
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted
+from ddb.strict_json import encode
 from ddb.tools.verify import hostile_values
-from ddb.wire import encode
 from tests.support.simulated import CALM
 from tests.support.simulated_tests import simulated
 

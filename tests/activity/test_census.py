@@ -9,7 +9,7 @@ from ddb.activity import census
 from ddb.activity.revision_times import RevisionTimes
 from ddb.protocol.queue_keys import CLAIM, INFO, ITEM, info_from, parse
 from ddb.state.table import CREATED, VALUE
-from ddb.wire import decode_value, encode
+from ddb.strict_json import decode_value, encode
 from tests.support.proving import few
 from tests.support.queue_machine import NAME, PREFIX, Db, key
 

@@ -12,7 +12,7 @@ import pytest
 from bench import databases, listings, load, watches
 from bench.databases import ddb, etcd, zookeeper
 from bench.rounds import Work, checked_turn
-from ddb import wire
+from ddb import strict_json, wire
 from tests.support.fake_server import FakeServer, failure
 
 VALUE = databases.value(256)
@@ -32,7 +32,7 @@ def feed(codec: Any, data: bytes, step: int) -> list[str]:
 
 def page(numbers: Iterable[int], more: bool = False) -> bytes:
     items = [{"key": f"k{n:07}", "value": VALUE.decode(), "rev": 5, "created": 5, "version": 1} for n in numbers]
-    return wire.frame(wire.encode({"ok": True, "items": items, "more": more, "rev": 5}))
+    return wire.frame(strict_json.encode({"ok": True, "items": items, "more": more, "rev": 5}))
 
 
 def etcd_data(message: bytes) -> bytes:
@@ -47,7 +47,7 @@ LISTINGS = {
     "other keys": (ddb, page(range(4, 14)), "incomplete"),
     "gap": (ddb, page([5, *range(7, 15)]), "incomplete"),
     "empty": (ddb, page([]), "incomplete"),
-    "error": (ddb, wire.frame(wire.encode(failure("timeout"))), "timeout"),
+    "error": (ddb, wire.frame(strict_json.encode(failure("timeout"))), "timeout"),
     "etcd complete": (etcd, etcd_data(10 * ROW + b"\x20\x0a") + TRAILERS, ""),
     "etcd gap": (etcd, etcd_data(9 * ROW + b"\x20\x0a") + TRAILERS, "incomplete"),
     "etcd other count": (etcd, etcd_data(11 * ROW + b"\x20\x0b") + TRAILERS, "incomplete"),
@@ -90,7 +90,7 @@ def test_the_etcd_codec_replenishes_the_http2_receive_window(monkeypatch: pytest
 @pytest.mark.parametrize("holds", [True, False])
 def test_a_transaction_counts_only_if_its_condition_holds(holds: bool) -> None:
     replies = {
-        ddb: wire.frame(wire.encode({"ok": True, "succeeded": holds})),
+        ddb: wire.frame(strict_json.encode({"ok": True, "succeeded": holds})),
         etcd: etcd_data(b"\x10\x01" if holds else b"") + TRAILERS,
         zookeeper: zookeeper.text(struct.pack(">iqii?i", zookeeper.XID, 1, 0, 13 if holds else -1, False, 0)),
     }

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from ddb import aio, errors, wire
+from ddb import aio, errors, strict_json
 from ddb.client.aio import locks
 from tests.support.simulated_tests import simulated
 
@@ -173,9 +173,9 @@ async def test_a_waiter_rereads_the_lock_after_an_unusable_stale_read(sim, flaw)
         waiting = await waiter(db.lock(NAME))
         rev = sim.asked[-1].reply["rev"]
         reply = {
-            "refused": wire.failure(errors.Forbidden("Refused.")),
-            "incomplete": wire.encode({"ok": True, "items": [], "more": True, "next": "z", "rev": rev + 1}),
-            "not newer": wire.encode({"ok": True, "items": [], "more": False, "rev": rev}),
+            "refused": strict_json.failure(errors.Forbidden("Refused.")),
+            "incomplete": strict_json.encode({"ok": True, "items": [], "more": True, "next": "z", "rev": rev + 1}),
+            "not newer": strict_json.encode({"ok": True, "items": [], "more": False, "rev": rev}),
         }[flaw]
         sim.on_request = lambda request: request.get("read") == "stale" and request.responder.reply(reply)
         sim.asked.clear()

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 import ddb
-from ddb import aio, errors, wire
+from ddb import aio, errors, strict_json
 from ddb.client.aio import view_follower as aio_follower
 from ddb.client.generated import view as blocking_view
 from ddb.client.generated import view_follower
@@ -243,7 +243,7 @@ def test_the_size_limit_is_exact_although_loaded_keys_are_only_estimated(
     do: Program, db: Any, client: ddb.Client, monkeypatch: pytest.MonkeyPatch, page_keys: int, estimate: int
 ) -> None:
     loaded = {P + "a": VALUE, P + "b": "é" * 100, P + "c": None}
-    room = 5000 - sum(len(wire.encode([key, to_wire(value)])) for key, value in (loaded | {P + "d": ""}).items())
+    room = 5000 - sum(len(strict_json.encode([key, to_wire(value)])) for key, value in (loaded | {P + "d": ""}).items())
     tune(monkeypatch, BYTES_MAX=5000, SCAN_BYTES_MAX=estimate, SCAN_LIMIT_MAX=page_keys)
     client.update(loaded | {P + "d": "x" * 500, P + "deleted": "x" * 100})
     view = do(db.view(P))

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json, wire
 from tests.support.harness import Cluster, read_reply
 from tests.support.load import Load, Register
 from tests.support.proving import few, size
@@ -80,7 +80,7 @@ def test_a_node_paused_twice_rejects_the_writes_that_timed_out_during_each_pause
     for pause_s in (0.4, 0.8):
         node.stop_signal()
         with socket.create_connection((node.host, node.port), timeout=30) as connection:
-            connection.sendall(wire.frame(wire.encode({"op": "put", "key": "k", "value": 1, "timeout": 0.1})))
+            connection.sendall(wire.frame(strict_json.encode({"op": "put", "key": "k", "value": 1, "timeout": 0.1})))
             time.sleep(pause_s)
             node.cont()
             assert read_reply(connection).get("error") == "overloaded"

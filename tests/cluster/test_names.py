@@ -15,9 +15,9 @@ import pytest
 from ddb import connect
 from ddb.config import node_settings
 from ddb.errors import StartupError
+from ddb.protocol.host_port import parse_address
 from ddb.security.credentials import Credentials
 from ddb.security.joining import own_certificate
-from ddb.wire import parse_address
 from tests.support import processes
 from tests.support.harness import Cluster, RegistryServer, hold_port, wait
 from tests.support.loopback import needs_loopback_range

@@ -9,13 +9,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster.own_address import CONFIRMED_S, GUESS_S
 from ddb.config import NodeSettings
 from ddb.discovery.host_names import HostNames
 from ddb.errors import DdbError, ShuttingDown
 from ddb.net.addresses import Ends
 from ddb.node import Node
+from ddb.protocol.host_port import parse_address
 from ddb.tools.sim.host import PORT
 from ddb.tools.sim.network import Network
 from tests.support.simulated import CALM, Simulated
@@ -61,7 +62,7 @@ class Lan(Simulated):
 
     def _resolve(self, name, responder):
         source = responder.connection.ends.remote
-        responder.reply(wire.encode({"ok": True, "resolves": "registry" in self.with_dns, "from": source}))
+        responder.reply(strict_json.encode({"ok": True, "resolves": "registry" in self.with_dns, "from": source}))
 
     def _dial(self, network, near, address, timeout_s):
         src = near.host.name
@@ -75,7 +76,7 @@ class Lan(Simulated):
     @property
     def hosts(self):
         """The hosts in the leader's configuration."""
-        return [wire.parse_address(m.address)[0] for m in sorted(self.config.members, key=lambda m: m.name)]
+        return [parse_address(m.address)[0] for m in sorted(self.config.members, key=lambda m: m.name)]
 
     @property
     def changes(self):

@@ -22,11 +22,11 @@ import pytest
 from ddb import connect
 from ddb.errors import OutcomeUnknown, StartupError, Unauthorized
 from ddb.protocol.grammar import LEVELS
+from ddb.protocol.host_port import parse_address
 from ddb.security.certificates import Authority, Key
 from ddb.security.credentials import Credentials
 from ddb.security.joining import ask, own_certificate
 from ddb.security.tls import Certificate, machine_of
-from ddb.wire import parse_address
 from tests.support import processes
 from tests.support.copies import TRANSIENT
 from tests.support.harness import Cluster, NodeServer, exchange, read_reply, wait

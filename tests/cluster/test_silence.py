@@ -18,7 +18,7 @@ from unittest import mock
 import pytest
 
 import ddb
-from ddb import aio, errors, wire
+from ddb import aio, errors, strict_json
 from ddb.client.transport.connections import Link
 from ddb.net.loop import PAUSE_S
 from tests.support.either_client import Program
@@ -129,7 +129,7 @@ def test_a_node_sends_heartbeats_while_a_tls_record_arrives(cluster: Callable[..
     link = Link(db._cluster, db.given[0], HANG_S, math.inf)
     with contextlib.closing(link):
         link.shake_hands(link.handshake.questions(False, False, 0.0), (), HANG_S, math.inf)
-        unsent = link._framed(wire.encode({"op": "put", "key": "slow", "value": "x" * 10_000}))
+        unsent = link._framed(strict_json.encode({"op": "put", "key": "slow", "value": "x" * 10_000}))
         heard = []
         feed = link._parser.feed
         link._parser = mock.Mock(feed=lambda data: heard.extend(feed(data)) or [], error=None)
@@ -139,7 +139,7 @@ def test_a_node_sends_heartbeats_while_a_tls_record_arrives(cluster: Callable[..
         def has_heartbeat() -> bool:
             link._socket.sendall(bytes([next(trickle)]))
             link._receive()
-            return wire.encode(HEARTBEAT) in heard
+            return strict_json.encode(HEARTBEAT) in heard
 
         wait(has_heartbeat, HANG_S)
 

@@ -23,9 +23,9 @@ from ddb.protocol.commands import prepare
 from ddb.protocol.messages import ElectionRequest, Forward, ForwardReply, Role
 from ddb.replica.writes import _ForwardedGroup
 from ddb.state.kv import StateMachine
+from ddb.strict_json import VALUES_MAX, decode, encode
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tools.verify import hostile_values
-from ddb.wire import VALUES_MAX, decode, encode
 from tests.support.harness import Cluster, wait
 from tests.support.raft_net import led_by, take
 from tests.support.replica_cluster import ReplicaCluster

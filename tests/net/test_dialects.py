@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.net.http import HttpParser, Request
 from ddb.net.limits import Limits
+from ddb.protocol.host_port import format_address
 from tests.support.raw_connection import Talk, frame, http
 from tests.support.serving import Echo, running
 
@@ -23,11 +24,11 @@ def served() -> Iterator[Served]:
     service, got = Echo(), []
     service.other = lambda request, responder: (
         got.append(request),
-        responder.reply(wire.encode({"ok": True, **request})),
+        responder.reply(strict_json.encode({"ok": True, **request})),
     )  # type: ignore[assignment]
     with (
         running(service, Limits(frame_bytes_max=10_000)) as server,
-        Talk(wire.format_address(*server.server.address)) as talk,
+        Talk(format_address(*server.server.address)) as talk,
     ):
         yield talk, got
 

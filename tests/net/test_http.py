@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import (
     BY_CODE,
     BadRequest,
@@ -468,7 +468,9 @@ def test_the_registry_serves_the_node_list_but_no_kv_routes() -> None:
 
 def found(value: Any) -> bytes:
     """A reply to `get`."""
-    return wire.encode({"ok": True, "found": True, "key": "a", "value": value, "rev": 12, "created": 3, "version": 4})
+    return strict_json.encode(
+        {"ok": True, "found": True, "key": "a", "value": value, "rev": 12, "created": 3, "version": 4}
+    )
 
 
 @pytest.mark.parametrize(
@@ -543,13 +545,13 @@ def test_each_error_maps_to_the_right_http_status_and_headers(
     error: DdbError, status: int, header: tuple[str, str] | None
 ) -> None:
     for method in ("GET", "PUT", "DELETE"):
-        response = routed(method, "/kv/a?forward=false", b"v").show(wire.failure(error))
-        assert response.status == status and response.body == wire.failure(error)
+        response = routed(method, "/kv/a?forward=false", b"v").show(strict_json.failure(error))
+        assert response.status == status and response.body == strict_json.failure(error)
         assert response.headers == ((header,) if header else ())
 
 
 def test_a_write_with_an_unknown_outcome_returns_504_without_retry_after() -> None:
-    unknown = wire.failure(Timeout("Perhaps."))
+    unknown = strict_json.failure(Timeout("Perhaps."))
     for method, target in (("PUT", "/kv/a"), ("DELETE", "/kv/a"), ("DELETE", "/kv?prefix=a"), ("POST", "/rpc")):
         response = routed(method, target, b"{}").show(unknown)
         assert (response.status, response.headers, response.body) == (504, (), unknown)
@@ -570,7 +572,7 @@ def test_an_absolute_url_is_accepted_with_or_without_a_path(target: str, path: s
 
 def test_a_browser_watch_without_a_leader_gets_an_error_event_so_that_it_can_retry() -> None:
     browser = {"accept": "text/event-stream"}
-    no_leader, wrong = wire.failure(NoLeader("No.")), wire.failure(BadRequest("No."))
+    no_leader, wrong = strict_json.failure(NoLeader("No.")), strict_json.failure(BadRequest("No."))
     response = routed("GET", "/watch", headers=browser).show(no_leader)
     assert (response.status, response.content_type) == (200, "text/event-stream; charset=utf-8")
     assert response.body == b"event: error\ndata: " + no_leader + b"\n\n"
@@ -613,7 +615,9 @@ class Store(Echo):
             self.values[str(key)] = request["value"]
             responder.reply(b'{"ok":true,"rev":7,"version":%d}' % version)
         elif op == "get" and key in self.values:
-            responder.reply(wire.encode({"ok": True, "found": True, "value": self.values[key], "rev": 7, "version": 1}))
+            responder.reply(
+                strict_json.encode({"ok": True, "found": True, "value": self.values[key], "rev": 7, "version": 1})
+            )
         elif op == "get":
             responder.reply(b'{"ok":true,"found":false}')
         elif op == "delete":

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.net.addresses import Ends
 from ddb.net.connection import PEER_TIMEOUT_S, prepare, prepare_for_peer
 from ddb.net.peers import Peers
@@ -58,7 +58,7 @@ def test_a_responsive_peer_keeps_its_address_even_if_the_registry_reports_anothe
     channel.on_close()
     assert dialled == ["old", "copy"]
     channel.on_open()
-    channel.on_payload(wire.encode({"ok": False, "error": "identity_in_use"}))
+    channel.on_payload(strict_json.encode({"ok": False, "error": "identity_in_use"}))
     peers.heard_of(Contact("b", "b", "new:1", 3.0))
     channel.on_close()
     assert dialled == ["old", "copy", "copy"], "it is there, and takes this node for a copy"
@@ -71,7 +71,7 @@ def test_a_node_id_mismatch_is_cleared_after_reconnecting_even_if_the_peer_sends
     peers.heard_of(Contact("b", "b", "b:1"))
     peers.keep({"b"})
     channel.on_open()
-    channel.on_payload(wire.encode({"ok": False, "message": "Node id mismatch"}))
+    channel.on_payload(strict_json.encode({"ok": False, "message": "Node id mismatch"}))
     channel.on_close()
     channel.on_open()
     assert peers.is_misdirected("b")

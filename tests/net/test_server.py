@@ -20,7 +20,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import Fatal, InvariantError, StartupError
 from ddb.net import loop as loop_module
 from ddb.net import server as server_module
@@ -292,8 +292,10 @@ def test_a_large_reply_is_framed_and_has_its_id_like_a_small_one(size: int) -> N
     with running() as server, server.connect() as client:
         client.sendall(frames({**ECHO, "id": 0}, large, ECHO, large))
         assert read_frames(client, 4)[1::2] == [expected, expected]
-        first, second, third = talk(server, wire.encode(large) + b"\n" + wire.encode(ECHO) + b"\n{}\n").splitlines()
-        assert wire.decode(first) == expected and second == b'{"ok":true,"value":1}' and b"bad_request" in third
+        first, second, third = talk(
+            server, strict_json.encode(large) + b"\n" + strict_json.encode(ECHO) + b"\n{}\n"
+        ).splitlines()
+        assert strict_json.decode(first) == expected and second == b'{"ok":true,"value":1}' and b"bad_request" in third
 
 
 # --- bounds
@@ -322,7 +324,7 @@ def test_requests_held_back_by_backpressure_are_answered_before_the_connection_c
     with running(limits=Limits(in_flight_max=10)) as server, server.connect() as client:
         client.sendall(frames(*({"op": "echo", "value": n} for n in range(1000))) + (b"x" if end == "garbage" else b""))
         client.shutdown(socket.SHUT_WR)
-        replies = [wire.decode(reply) for reply in wire.FrameBuffer(1 << 20).feed(read_all(client))]
+        replies = [strict_json.decode(reply) for reply in wire.FrameBuffer(1 << 20).feed(read_all(client))]
         assert [reply.get("value") for reply in replies[:1000]] == list(range(1000))
         assert [reply["error"] for reply in replies[1000:]] == (["bad_frame"] if end == "garbage" else [])
 
@@ -491,7 +493,7 @@ def test_a_body_in_tiny_chunks_is_parsed_in_several_turns(monkeypatch: pytest.Mo
     order: list[Any] = []
     service = Echo()
     service.other = lambda request, responder: order.append(request["op"])
-    body = wire.encode({"op": "slow", "pad": "x" * 9000})
+    body = strict_json.encode({"op": "slow", "pad": "x" * 9000})
     head = b"POST /rpc HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     with contextlib.closing(Loop()) as loop, contextlib.ExitStack() as stack:
         server = Server(loop, "127.0.0.1", 0)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.net.access import Access
 from ddb.security import tls
 from ddb.security.certificates import Authority
@@ -54,12 +54,12 @@ def is_alone(server: Running) -> bool:
 
 
 def test_all_protocols_work_over_tls(server: Running, context: ssl.SSLContext) -> None:
-    line = wire.encode(ECHO) + b"\n"
+    line = strict_json.encode(ECHO) + b"\n"
     page = b"POST /rpc HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(line), line)
     for stream, reply in (
-        (frames(ECHO), wire.frame(wire.encode(ECHOED))),
-        (line, wire.encode(ECHOED) + b"\n"),
-        (page, b"\r\n\r\n" + wire.encode(ECHOED)),
+        (frames(ECHO), wire.frame(strict_json.encode(ECHOED))),
+        (line, strict_json.encode(ECHOED) + b"\n"),
+        (page, b"\r\n\r\n" + strict_json.encode(ECHOED)),
     ):
         with connect(server, context) as client:
             client.sendall(stream)
@@ -97,7 +97,7 @@ def test_the_stream_may_come_byte_by_byte(server: Running, context: ssl.SSLConte
             incoming.write(client.recv(1))
             with contextlib.suppress(ssl.SSLWantReadError):
                 replies += parser.feed(speaker.read(1 << 16))
-        assert replies == [wire.encode(ECHOED)] * 2
+        assert replies == [strict_json.encode(ECHOED)] * 2
 
 
 @pytest.mark.slow
@@ -177,7 +177,7 @@ def test_an_outgoing_connection_sends_and_receives_messages_of_all_sizes(server:
                         unsent = unsent[client.send(unsent) :]
                     else:
                         replies = parser.feed(client.recv(1 << 18))
-            assert replies == [wire.encode({"ok": True, "value": "x" * size})]
+            assert replies == [strict_json.encode({"ok": True, "value": "x" * size})]
 
 
 @pytest.mark.parametrize(("said", "reason"), [(b"", tls.CLOSED_EARLY), (b"This is no TLS.", tls.NO_TLS), (None, "")])
@@ -229,7 +229,7 @@ def test_a_server_that_requires_tls_rejects_plaintext_with_a_helpful_error_in_ea
 ) -> None:
     closed = Access(issuer.certificate.accept, lambda: True)
     with running(access=closed) as server:
-        for said in (frames(ECHO), wire.encode(ECHO) + b"\n", b"GET /kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n"):
+        for said in (frames(ECHO), strict_json.encode(ECHO) + b"\n", b"GET /kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n"):
             with server.connect() as client:
                 client.sendall(said)
                 answer = b"".join(iter(lambda: client.recv(1 << 16), b""))

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.net import server as server_module
 from ddb.net.access import Access
 from ddb.net.client_connection import UNAUTHENTICATED_BYTES_MAX, Responder
@@ -71,7 +71,7 @@ def test_only_an_authenticated_client_may_send_large_requests(server: Running, i
 def test_a_large_http_body_is_accepted_only_with_a_valid_bearer_token(
     server: Running, issuer: Issuer, token: str, status: bytes
 ) -> None:
-    body = wire.encode(LARGE)
+    body = strict_json.encode(LARGE)
     head = (
         f"POST /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\nContent-Length: {len(body)}\r\n\r\n"
     )
@@ -155,7 +155,7 @@ def test_a_client_certificate_authenticates_a_machine_unless_it_was_removed(
 def test_a_slow_upload_with_a_known_token_counts_as_authenticated(
     server: Running, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    body = wire.encode(LARGE)
+    body = strict_json.encode(LARGE)
     with connect(server, issuer) as known, connect(server, issuer) as other:
         for client, token in ((known, "known"), (other, "other")):
             head = f"POST /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"

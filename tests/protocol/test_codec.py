@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import given as _given
 from hypothesis import strategies as st
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest
 from ddb.protocol import codec
 from ddb.protocol.grammar import Command
@@ -385,9 +385,9 @@ def test_decoding_a_large_batch_leaves_string_values_encoded_unless_it_contains_
         ]
 
     long = "é" * 8 * codec.LONG_ENTRY_BYTES
-    data = codec.encode_batch(1, 1, 0, [wire.encode(command) for command in commands(value, long)]).data
+    data = codec.encode_batch(1, 1, 0, [strict_json.encode(command) for command in commands(value, long)]).data
     if b"\\" in data:
         expected = commands(value, long)
     else:
-        expected = commands(wire.encode(value) if type(value) is str else value, wire.encode(long))
+        expected = commands(strict_json.encode(value) if type(value) is str else value, strict_json.encode(long))
     assert codec.decode_batch(data).commands == expected

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, TooLarge
 from ddb.protocol.operations import OPERATIONS
 from ddb.protocol.words import parse
@@ -137,11 +137,11 @@ def test_a_random_line_yields_either_a_valid_request_or_a_short_error(seed: int)
         try:
             request = parse(line, OPERATIONS)
         except BadRequest as error:
-            assert len(wire.failure(error)) < 500, line
+            assert len(strict_json.failure(error)) < 500, line
             continue
         accepted += 1
         assert request["op"] == op and request.keys() <= OPERATIONS[op].known_fields, line
-        assert wire.decode(wire.encode(request)) == request, line
+        assert strict_json.decode(strict_json.encode(request)) == request, line
         written = " ".join(f"{name}={json.dumps(value)}" for name, value in request.items() if name != "op")
         assert parsed(f"{op} {written}") == request, line
     assert accepted > 1000

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.election import Bully
 from ddb.errors import BadRequest, CorruptStore
 from ddb.protocol.codec import decode_message, encode_batch, encode_message
@@ -121,7 +121,7 @@ def test_a_follower_rejects_log_entries_that_it_cannot_apply(command: Any) -> No
     log = follower.raft.log
     term, last = follower.raft.term, log.last_index
     good = encode_batch(last + 1, term, 1, [b'["put","frobnicate",{"if":["x"]}]', b'["txn",[],[["get","a"]],[]]'])
-    bad = encode_batch(last + 3, term, 1, [b'["put","a",1]', wire.encode(command)])
+    bad = encode_batch(last + 3, term, 1, [b'["put","a",1]', strict_json.encode(command)])
     for batches in ([bad], [good, bad]):
         message = Append(leader, follower.raft.id, term, last, log.last_term, last, 1, tuple(batches))
         payload = encode_message(message)
@@ -576,7 +576,7 @@ def test_replay_after_a_restart_produces_the_same_rows_and_history_size(together
     cluster.until(lambda: after.applied >= before.applied)
     assert dict(after.table.rows()) == dict(before.table.rows())
     assert after.table.count() == len(values)
-    assert [wire.decode_value(row[0]) for _, row in before.table.rows()] == [
+    assert [strict_json.decode_value(row[0]) for _, row in before.table.rows()] == [
         value for _, value in sorted((f"key {n} {v if type(v) is str else ''}", v) for n, v in enumerate(values))
     ]
     sizes = [sum(page.size_bytes for page in history._pages) for history in histories]

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.config import Bounds, Timing
 from ddb.errors import BadRequest
 from ddb.protocol.commands import prepare
@@ -82,7 +82,7 @@ class Member:
 
     def forward_replies(self):
         replies = [body for message in self.sent if type(message) is ForwardReply for body in message.replies]
-        return [body if body == NOT_DONE else wire.decode(body).get("error", "ok") for body in replies]
+        return [body if body == NOT_DONE else strict_json.decode(body).get("error", "ok") for body in replies]
 
     def queued(self):
         return [write.waiter for write in self.writes.queue]
@@ -338,7 +338,7 @@ def test_a_leader_rejects_only_the_invalid_and_expired_writes_in_a_forwarded_bat
 
 
 def test_long_replies_that_do_not_fit_in_one_message_become_timeouts(leader, monkeypatch):
-    long = wire.encode({"ok": True, "value": KEY * 200})
+    long = strict_json.encode({"ok": True, "value": KEY * 200})
     monkeypatch.setattr("ddb.replica.writes.FORWARD_REPLY_BYTES_MAX", 2 * len(long))
     leader.receive_forward(*[PUT] * 4)
     (batch,) = leader.send()

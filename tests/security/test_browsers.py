@@ -10,8 +10,9 @@ from contextlib import closing, suppress
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.net.access import Access
+from ddb.protocol.host_port import format_address
 from ddb.security.certificates import Authority
 from ddb.security.joining import Issuer
 from tests.support.browser import Browser, needs_chromium
@@ -38,7 +39,7 @@ def server(issuer):
     """A server that tells each client which machine it takes that client for."""
 
     def answer(request, responder):
-        responder.reply(wire.encode({"ok": True, "machine": responder.connection.machine}))
+        responder.reply(strict_json.encode({"ok": True, "machine": responder.connection.machine}))
         responder.connection.finish()
 
     service = Echo()
@@ -61,7 +62,7 @@ def run(*command, input=""):
 
 def visit(server, issuer, *options):
     """Connect with the registry's certificate. Returns the reply, and what `openssl` says about the handshake."""
-    address = wire.format_address(*server.server.address)
+    address = format_address(*server.server.address)
     command = ["openssl", "s_client", "-ign_eof", "-connect", address, "-cert", issuer.certificate.path, *options]
     output = run(*command, input='{"op":"who"}\n')
     return json.loads(next(line for line in output.splitlines() if line.startswith("{"))), output

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import DdbError, Forbidden
 from ddb.protocol import codec
 from ddb.protocol.commands import WRITES, prepare
@@ -174,7 +174,7 @@ def test_a_large_value_in_an_authenticated_put_round_trips_through_the_log_codec
     entry, command = prepare({"op": "put", "key": 'a"😀', "value": value, **session}, user=7)
     assert codec.decode_batch(codec.encode_batch(1, 1, 0, [entry]).data).commands == [command]
     entry, _ = prepare({"op": "put", "key": "a", "value": value, "lease": 1, **session}, user=7)
-    assert codec.with_text(wire.decode_trusted(entry), entry) == wire.decode_trusted(entry)
+    assert codec.with_text(strict_json.decode_trusted(entry), entry) == strict_json.decode_trusted(entry)
 
 
 def test_a_command_without_a_permission_rule_is_denied_to_non_admins() -> None:

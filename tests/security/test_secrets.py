@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.cluster.renewal import Renewal
 from ddb.discovery.founder_grant import GrantFile
 from ddb.errors import StartupError
@@ -56,7 +56,7 @@ def test_a_join_code_is_never_sent_to_an_impostor(issuer, impostors, tmp_path, i
 
     def answer(request, responder):
         received.append(request["op"])
-        responder.reply(wire.encode({"ok": True, "authority": authority, "certificate": ""}))
+        responder.reply(strict_json.encode({"ok": True, "authority": authority, "certificate": ""}))
 
     service.other = answer
     with (

@@ -8,7 +8,7 @@ from ddb.protocol.commands import prepare, prepare_read, well_formed
 from ddb.protocol.grammar import at_level, has_ttl, is_sure_put, level_of, timed, unwrapped
 from ddb.state.history import History, prepare_history
 from ddb.state.rights import Rights
-from ddb.wire import decode
+from ddb.strict_json import decode
 from tests.support.state_machines import MemoryMachine, whole_digest
 
 KEY = 'a"\\🦉'

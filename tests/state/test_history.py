@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ddb import wire
+from ddb import strict_json
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.protocol import commands
@@ -59,7 +59,7 @@ class Machine:
 
     def ask(self, **request: Any) -> dict[str, Any]:
         applied = self.machine.applied
-        reply: dict[str, Any] = wire.decode(self.history.answer(self.table, prepare_history(request), applied))
+        reply: dict[str, Any] = strict_json.decode(self.history.answer(self.table, prepare_history(request), applied))
         return reply
 
     def check(self) -> None:
@@ -228,7 +228,7 @@ def state_of(db: Machine, key: str, rev: int) -> dict[str, Any]:
     states = [state for index, state in sorted(db.states.items()) if index <= rev]
     row = states[-1].get(key)
     found = row is not None
-    value, changed, created, version = (None, 0, 0, 0) if row is None else (wire.decode_value(row[0]), *row[1:4])
+    value, changed, created, version = (None, 0, 0, 0) if row is None else (strict_json.decode_value(row[0]), *row[1:4])
     shown = {"found": found, "key": key, "value": value, "rev": changed, "created": created, "version": version}
     return {"ok": True, **shown}
 
@@ -291,9 +291,9 @@ def test_a_read_at_a_revision_returns_the_state_at_that_revision_or_raises_compa
             {"op": "scan", "start": "ab", "end": "b", "keys_only": True}, {"op": "count"}, {"op": "count", "prefix": "a"},
         ):  # fmt: skip
             try:
-                assert db.ask(**request, rev=rev) == wire.decode(answer(then, prepare_read(request), rev, lambda: 0)), (
-                    request
-                )
+                assert db.ask(**request, rev=rev) == strict_json.decode(
+                    answer(then, prepare_read(request), rev, lambda: 0)
+                ), request
             except Compacted as error:
                 assert db.history.floor > rev and error.fields["oldest"] > rev
 

@@ -22,8 +22,8 @@ from ddb.state import kv, queries
 from ddb.state.conditions import ConditionReader, holds
 from ddb.state.kv import StateMachine
 from ddb.state.table import checksum
+from ddb.strict_json import decode, encode
 from ddb.tools.sim.memory_table import MemoryTable
-from ddb.wire import decode, encode
 from tests.support.proving import examples
 from tests.support.random_requests import REQUESTS, cut
 from tests.support.state_machines import Database, batch_of, digest_of

@@ -15,7 +15,7 @@ from ddb.protocol.commands import prepare, well_formed
 from ddb.protocol.grammar import at_level
 from ddb.state import kv, sessions
 from ddb.state.conditions import COMPARED_BYTES_MAX
-from ddb.wire import decode, decode_trusted
+from ddb.strict_json import decode, decode_trusted
 from tests.support.proving import examples
 from tests.support.state_machines import MemoryMachine, whole_digest
 

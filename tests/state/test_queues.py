@@ -12,8 +12,8 @@ from ddb.protocol.grammar import removes
 from ddb.protocol.queue_keys import ItemKey, info_from, parse
 from ddb.state import kv, queue_fronts, queues
 from ddb.state.table import VALUE
+from ddb.strict_json import decode, decode_value
 from ddb.tools.verify import hostile_values
-from ddb.wire import decode, decode_value
 from tests.support.proving import few
 from tests.support.queue_machine import NAME, PREFIX, Db, key
 

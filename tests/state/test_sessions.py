@@ -17,7 +17,7 @@ from ddb.errors import BadRequest
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.commands import prepare, well_formed
 from ddb.state import sessions
-from ddb.wire import decode, decode_trusted, encode
+from ddb.strict_json import decode, decode_trusted, encode
 from tests.support.proving import examples
 from tests.support.state_machines import MemoryMachine, batch_of, whole_digest
 

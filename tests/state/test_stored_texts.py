@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb import state, wire
+from ddb import state, strict_json
 from ddb.errors import BadRequest
 from tests.support.literals import texts
 
@@ -45,13 +45,13 @@ def test_no_stored_text_has_changed():
 
 def test_the_encoding_of_a_stored_error_has_not_changed():
     expected = r'{"ok":false,"error":"bad_request","message":"\"🙂\\","lease":7}'
-    assert wire.failure(BadRequest('"🙂\\', lease=7)) == expected.encode()
+    assert strict_json.failure(BadRequest('"🙂\\', lease=7)) == expected.encode()
 
 
 def test_the_error_of_an_incr_that_overflows_has_not_changed():
     """It is the only stored text from outside the state machine, whose other numbers were validated earlier."""
     with pytest.raises(BadRequest) as refused:
-        wire.encode(10**4300)
+        strict_json.encode(10**4300)
     assert refused.value.message == "An integer has more than 4300 digits; send it as a string."
 
 

@@ -16,7 +16,7 @@ from ddb.state.table import ENDS
 from ddb.storage import expiry_index
 from ddb.storage.expiry_index import ExpiryIndex
 from ddb.store import Store
-from ddb.wire import encode
+from ddb.strict_json import encode
 from tests.support.proving import few
 from tests.support.stores import CONFIGURATION
 

@@ -5,7 +5,7 @@ import sqlite3
 from contextlib import closing
 from zlib import crc32
 
-from ddb import wire
+from ddb import strict_json
 from ddb.state.table import DIGEST_MASK, checksum
 from ddb.storage.log_record import encode_group
 
@@ -34,7 +34,7 @@ def write_segment(directory, *records, number=1, **header):
     header = {"ddb": 1, "segment": number, "term": 2, "vote": "n1", "doubt": False, "after": [0, 0], **header}
     content = b""
     for record in (header, *records):
-        content += encode_group([wire.encode(record)], len(content))[0]
+        content += encode_group([strict_json.encode(record)], len(content))[0]
     path = directory / f"log/{number:08d}.log"
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content + b"\n" * 20)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.tools.sim.host import PORT, Host, SimLoop
 from ddb.tools.verify import hostile_values
 from tests.support.simulated import Simulated
@@ -21,14 +21,14 @@ class Pipe:
         self.closed = False
         self._channel = SimLoop(host).connect((to, PORT))
         self._channel.on_close = self._over
-        self._channel.on_payload = lambda payload: self.replies.append(wire.decode(payload))
+        self._channel.on_payload = lambda payload: self.replies.append(strict_json.decode(payload))
 
     def _over(self) -> None:
         self.closed = True
 
     def send(self, *requests: Reply) -> None:
         """Send all `requests` in a single write."""
-        self._channel.send(b"".join(wire.frame(wire.encode(request)) for request in requests))
+        self._channel.send(b"".join(wire.frame(strict_json.encode(request)) for request in requests))
         self._channel.flush()
 
 

@@ -8,7 +8,8 @@ import socket
 import threading
 import time
 
-from ddb import wire
+from ddb import strict_json, wire
+from ddb.protocol.host_port import parse_address
 
 
 class Proxy:
@@ -38,12 +39,12 @@ class Proxy:
         count = len(wire.FrameBuffer(1 << 30).feed(bytes(self.held)))
         parser = wire.FrameBuffer(1 << 30)
         replies = []
-        with socket.create_connection(wire.parse_address(self.server), timeout=60) as server:
+        with socket.create_connection(parse_address(self.server), timeout=60) as server:
             server.sendall(self.held)
             while len(replies) < count:
                 data = server.recv(1 << 16)
                 assert data, "the server has closed the connection"
-                replies += map(wire.decode, parser.feed(data))
+                replies += map(strict_json.decode, parser.feed(data))
         return replies
 
     def _start(self, work, *arguments):
@@ -56,7 +57,7 @@ class Proxy:
             while True:
                 client, _ = self._listener.accept()
                 try:
-                    server = socket.create_connection(wire.parse_address(self.server))
+                    server = socket.create_connection(parse_address(self.server))
                 except OSError:
                     client.close()
                     continue

@@ -5,7 +5,7 @@ from ddb.protocol.commands import prepare, well_formed
 from ddb.protocol.grammar import at_level, timed, unwrapped
 from ddb.protocol.queue_keys import parse, place_of, queue_prefix
 from ddb.state.table import ENDS
-from ddb.wire import decode, decode_value
+from ddb.strict_json import decode, decode_value
 from tests.support.state_machines import MemoryMachine, whole_digest
 
 NAME = 'a/"\\%🦉'

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.config import Bounds
 from ddb.errors import DdbError
 from ddb.protocol import codec
@@ -45,10 +45,10 @@ class Asked:
 
     def reply(self, body: bytes) -> None:
         if self.body is None:
-            self.body = wire.decode(body)
+            self.body = strict_json.decode(body)
 
     def fail(self, error: DdbError) -> None:
-        self.reply(wire.failure(error))
+        self.reply(strict_json.failure(error))
 
 
 @dataclass

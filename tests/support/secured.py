@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.security.credentials import hash_token
 from ddb.tools.sim.host import PORT, SimLoop
@@ -50,7 +50,7 @@ class Talk:
         self._host = simulated.cluster._operator
         self.received: list[Reply] = []
         self._channel = SimLoop(self._host).connect((at, PORT))
-        self._channel.on_payload = lambda payload: self.received.append(wire.decode_trusted(payload))
+        self._channel.on_payload = lambda payload: self.received.append(strict_json.decode_trusted(payload))
         simulated.wait(lambda: self._channel.established or self.is_over)
         if token is None:
             self._channel.far.served.is_local = True
@@ -71,7 +71,7 @@ class Talk:
 
     def send(self, **request: Any) -> None:
         """Send a request without waiting for the reply."""
-        self._host.post(self._channel.send, wire.frame(wire.encode(request)))
+        self._host.post(self._channel.send, wire.frame(strict_json.encode(request)))
 
     def close(self) -> None:
         self._host.post(self._channel.close)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import BadRequest
 from ddb.net.access import Access
 from ddb.net.client_connection import Responder
@@ -39,7 +39,7 @@ class Echo:
     def request(self, request: dict[str, Any], responder: Responder) -> None:
         match request.get("op"):
             case "echo":
-                responder.reply(wire.encode({"ok": True, "value": request.get("value")}))
+                responder.reply(strict_json.encode({"ok": True, "value": request.get("value")}))
             case "large":
                 responder.reply(b'{"ok":true,"value":"%b"}' % (b"x" * request["size"]))
             case "hold":
@@ -47,7 +47,7 @@ class Echo:
                 self.most_held = max(self.most_held, len(self.held))
             case "release":
                 for held, one in reversed(self.held):
-                    one.reply(wire.encode({"ok": True, "value": held.get("value")}))
+                    one.reply(strict_json.encode({"ok": True, "value": held.get("value")}))
                 self.held.clear()
                 responder.reply(b'{"ok":true}')
             case "bug":
@@ -146,12 +146,12 @@ def read_frames(client: socket.socket, count: int) -> list[dict[str, Any]]:
         assert data, f"the server closed after {len(replies)} of {count} replies"
         replies += parser.feed(data)
     assert len(replies) == count and not len(parser)
-    return [wire.decode_trusted(reply) for reply in replies]
+    return [strict_json.decode_trusted(reply) for reply in replies]
 
 
 def frames(*requests: dict[str, Any]) -> bytes:
     """Encode `requests` as frames."""
-    return b"".join(wire.frame(wire.encode(request)) for request in requests)
+    return b"".join(wire.frame(strict_json.encode(request)) for request in requests)
 
 
 def talk(server: Running, data: bytes) -> bytes:

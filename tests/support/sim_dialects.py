@@ -6,7 +6,7 @@ import json
 from types import SimpleNamespace
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from tests.support.raw_connection import words
 from tests.support.secured import Reply, Talk
 from tests.support.simulated import Simulated
@@ -41,7 +41,9 @@ class LineTalk(_RawTalk):
     def ask(self, **request: Any) -> Reply:
         # Send these two as JSON: in words, `help` replies with plain text, and `peer` takes no fields.
         is_special = request["op"] in ("help", "peer")
-        return json.loads(self.exchange(wire.encode(request) + b"\n" if is_special else words(request)).splitlines()[0])
+        return json.loads(
+            self.exchange(strict_json.encode(request) + b"\n" if is_special else words(request)).splitlines()[0]
+        )
 
 
 class HttpTalk(_RawTalk):
@@ -52,7 +54,7 @@ class HttpTalk(_RawTalk):
         self.token = token
 
     def ask(self, **request: Any) -> Reply:
-        _, body = self.http("POST", "/rpc", wire.encode(request))
+        _, body = self.http("POST", "/rpc", strict_json.encode(request))
         return json.JSONDecoder().raw_decode(body[body.index("{") :])[0]  # a stream wraps its first reply in an event
 
     def http(

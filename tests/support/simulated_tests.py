@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 from unittest import mock
 
-from ddb import wire
+from ddb import strict_json
 from ddb.config import Timing
 from ddb.errors import DdbError
 from ddb.service.handlers import NodeService
@@ -46,7 +46,7 @@ class Asked(dict[str, Any]):
     @property
     def reply(self) -> Any:
         """The node's reply to this request."""
-        return wire.decode(self.responder.out.partition(b"\n")[2])
+        return strict_json.decode(self.responder.out.partition(b"\n")[2])
 
     def lose_reply(self) -> None:
         """Drop everything that the node sends on this connection from now on, and close it shortly afterwards."""

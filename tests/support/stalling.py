@@ -7,7 +7,7 @@ import selectors
 import socket
 import threading
 
-from ddb.wire import parse_address
+from ddb.protocol.host_port import parse_address
 
 
 class Stalling:

@@ -15,8 +15,8 @@ from ddb.state.queries import answer
 from ddb.state.system_records import SystemRecords, record_checksum
 from ddb.state.table import DIGEST_MASK, Row
 from ddb.store import Store
+from ddb.strict_json import decode, encode
 from ddb.tools.sim.memory_table import MemoryTable
-from ddb.wire import decode, encode
 
 
 def digest_of(rows: Iterable[tuple[str, Row]]) -> int:

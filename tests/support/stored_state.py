@@ -7,7 +7,7 @@ from ddb.protocol.grammar import timed
 from ddb.state.history import History, prepare_history
 from ddb.state.kv import StateMachine
 from ddb.store import Store
-from ddb.wire import decode
+from ddb.strict_json import decode
 
 
 class Db:

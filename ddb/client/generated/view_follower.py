@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client import requests, results
 from ddb.client.generated.watch import Feed
 from ddb.client.results import Columns, Event
@@ -98,7 +98,7 @@ class Snapshot:
 
 
 def _size(key: str, value: Any) -> int:
-    return len(wire.encode([key, to_wire(value)]))
+    return len(strict_json.encode([key, to_wire(value)]))
 
 
 def _check_limits(keys: int, size: int) -> None:

@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Iterator, Callable, Iterator
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client import results
 from ddb.client.keywords import explains_keywords
 from ddb.client.results import Event
@@ -411,7 +411,7 @@ class Feed:
         request = {**self._request, "timeout": round(0.9 * first_reply_s, 3)}
         if self.next_rev is not None:
             request["from"] = self.next_rev
-        return wire.encode(request)
+        return strict_json.encode(request)
 
     def _begin(self, address: str, first_reply: dict[str, Any]) -> None:
         """Read the node's first reply, which accepts or refuses the watch. A new watch without `from_rev` starts after

@@ -48,6 +48,7 @@ from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, DdbError, Overloaded
 from ddb.net.aio_reads import SharedBufferProtocol
 from ddb.net.unix_socket import short_name
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.operations import HEARTBEAT, properties
 from ddb.security.credentials import Credentials
 from ddb.util import real_time as time
@@ -98,7 +99,7 @@ async def _dial(
             with short_name(address) as name:
                 async with asyncio.timeout(deadline_at - time.monotonic()):
                     return (await loop.create_unix_connection(lambda: protocol, name))[0]
-        host = wire.parse_address(address)[0]
+        host = parse_address(address)[0]
         tls: Any = {} if credentials is None else {"ssl": credentials.context(), "server_hostname": host}
         attempt = ConnectAttempt(
             cluster, address, numeric(address) or await _look_up(address, deadline_at), deadline_at

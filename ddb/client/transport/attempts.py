@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.transport.call_state import ANSWER_S, CallState
 from ddb.client.transport.steps import (
     Exchange,
@@ -88,7 +88,7 @@ def _encoded(calls: Sequence[CallState], timeout_s: float) -> list[bytes]:
             if before is not None:
                 request = {**request, "after": (before["client"], before["seq"])}
             before = request
-        payloads.append(wire.encode(request))
+        payloads.append(strict_json.encode(request))
     return payloads
 
 

@@ -38,6 +38,7 @@ from ddb.client.transport.steps import LATE, Answer, Exchange, Failed, Outcome, 
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import DdbError
 from ddb.net.unix_socket import short_name
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.operations import HEARTBEAT
 from ddb.util import real_time as time
 
@@ -245,7 +246,7 @@ def _dial(
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 encryption = None
                 if context is not None:
-                    encryption = _encryption_class()(context, wire.parse_address(address)[0])
+                    encryption = _encryption_class()(context, parse_address(address)[0])
                     encryption.shake_hands(sock, min(time.monotonic() + patience_s, end_at))
             except OSError as error:
                 attempt.failed(target, error)

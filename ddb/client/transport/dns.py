@@ -20,8 +20,8 @@ import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from ddb import wire
 from ddb.client.runtime import uwsgi
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.util import real_time as time
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Target(NamedTuple):
     address: tuple[Any, ...]
 
     def __str__(self) -> str:
-        return wire.format_address(*self.address[:2])
+        return format_address(*self.address[:2])
 
 
 @functools.cache
@@ -86,7 +86,7 @@ _look_ups: Final[dict[tuple[int, str], LookUp]] = {}
 
 def numeric(address: str) -> list[Target]:
     """Return the one target of `address` if its host is an IP address, which needs no look-up. Otherwise return []."""
-    host, port = wire.parse_address(address)
+    host, port = parse_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         socket.inet_pton(family, host)
@@ -102,7 +102,7 @@ def looking_up(address: str) -> Iterator[Future[list[Target]]]:
     key = os.getpid(), address
     look_up = _look_ups.get(key)
     if look_up is None or look_up.expires_at < time.monotonic():
-        look_up = _look_ups[key] = LookUp(*wire.parse_address(address))
+        look_up = _look_ups[key] = LookUp(*parse_address(address))
     try:
         yield look_up.future
     finally:

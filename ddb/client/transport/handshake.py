@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.routing import failover_s
 from ddb.client.transport.servers import ClusterView
@@ -26,8 +26,8 @@ from ddb.errors import NoLeader, Overloaded, Unauthorized
 from ddb.protocol.phrases import REFUSED_BY_REGISTRY
 from ddb.util.version import OLDEST_PEER, __version__
 
-PING: Final = wire.encode({"op": "ping", "heartbeats": True})
-WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # every user may ask this
+PING: Final = strict_json.encode({"op": "ping", "heartbeats": True})
+WHICH_CLUSTER: Final = strict_json.encode({"op": "status"})  # every user may ask this
 UNKNOWN: Final = object()
 NOT_JOINED: Final = "it has not joined a cluster"
 UNRELATED: Final = "a node of a new cluster answers there; check its data directory"

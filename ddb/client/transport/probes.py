@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.transport import timeouts
 from ddb.client.transport.call_state import CallState
 from ddb.client.transport.final_error import clearer, unreachable
@@ -117,7 +117,7 @@ def _ask(call: CallState, address: str, op: str, timeout_s: float) -> Steps[Answ
     silence_s = min((call.deadline_at - call.now()) / 2, timeout_s + 2 * call.cluster.round_trip_s(address))
     # A probe carries no data, so it does no harm if a node of another cluster gets it. It is therefore sent with the
     # handshake, before the node has said which cluster it belongs to.
-    payloads = [wire.encode({"op": op})]
+    payloads = [strict_json.encode({"op": op})]
     step = Exchange(
         address, payloads, call.now() + silence_s, call.deadline_at, call.must_check_cluster(address), piggyback=True
     )

@@ -23,11 +23,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
-from ddb import wire
 from ddb.client.transport.availability import Availability
 from ddb.client.transport.deadlines import Expiry, Pace
 from ddb.client.transport.known_cluster import KnownCluster
 from ddb.errors import BadRequest
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.security.credentials import Credentials
 from ddb.util.paths import expanded
 
@@ -195,9 +195,9 @@ class ClusterView:
         saved = self.credentials
         if saved is not None and not self.servers and f"{OF_REGISTRY}{self.registry}" in saved.servers:
             self.learn(saved.cluster, [{"id": id, "address": address} for id, address in saved.members.items()])
-            hosts = {wire.parse_address(address)[0] for address in self.registries}
+            hosts = {parse_address(address)[0] for address in self.registries}
             # A node on the registry's host has probably died with it.
-            self.learnt = sorted(self.learnt, key=lambda address: wire.parse_address(address)[0] in hosts)
+            self.learnt = sorted(self.learnt, key=lambda address: parse_address(address)[0] in hosts)
 
     def introduce(self, address: str, pong: Mapping[str, Any]) -> None:
         """Record what the node at `address` has said in the handshake: its own address, the members, and its election
@@ -323,7 +323,7 @@ def _addresses(texts: Iterable[Any]) -> list[str]:
     for text in texts:
         if isinstance(text, str):
             with contextlib.suppress(BadRequest):
-                found.append(wire.format_address(*wire.parse_address(text)))
+                found.append(format_address(*parse_address(text)))
     return found
 
 
@@ -372,9 +372,9 @@ def new_cluster_view(
             addresses.append(os.path.abspath(expanded(text)))
             discover = False  # only the local socket works without credentials, so don't use other nodes
         elif text != "":
-            addresses.append(wire.format_address(*wire.parse_address(with_port(text))))
+            addresses.append(format_address(*parse_address(with_port(text))))
     if registry is not None:
-        registry = wire.format_address(*wire.parse_address(with_port(registry, REGISTRY_PORT)))
+        registry = format_address(*parse_address(with_port(registry, REGISTRY_PORT)))
     if not addresses and registry is None:
         raise BadRequest("No server specified. Pass a node's HOST:PORT or registry=HOST:PORT, or set DDB_SERVER.")
     fallbacks = _fallbacks(registry, credentials.servers if credentials else ())

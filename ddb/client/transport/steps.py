@@ -9,7 +9,7 @@ import math
 from collections.abc import Generator, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.requests import with_advice
 from ddb.client.transport.deadlines import Expiry
 from ddb.errors import BY_CODE, BadRequest, DdbError, Internal
@@ -99,7 +99,7 @@ def decoded(answer: Answer) -> Any:
     if not isinstance(answer, bytes):
         raise answer
     try:
-        return wire.decode_trusted(answer)
+        return strict_json.decode_trusted(answer)
     except BadRequest as error:
         raise Failed(str(error), sent=True) from None
 

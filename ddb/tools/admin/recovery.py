@@ -28,6 +28,7 @@ from ddb.cluster.repair import ask
 from ddb.engine.engine import recovered_log
 from ddb.engine.migration import migrate
 from ddb.errors import CorruptStore, StartupError
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Configuration
 from ddb.protocol.phrases import LOST
 from ddb.security.tls import machine_of
@@ -39,7 +40,6 @@ from ddb.storage.log import Log
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
 from ddb.tools.admin.other_files import BEGINNING_BYTES, SQLITE_MAGIC, is_truncated, what_else
-from ddb.wire import parse_address
 
 COPIED_BYTES: Final = 1 << 20  # a backup is copied in chunks of this size
 

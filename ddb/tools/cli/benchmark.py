@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.client.generated.client import Client, connect
 from ddb.client.transport.aio_connections import dial
 from ddb.client.transport.servers import new_cluster_view
@@ -204,7 +204,7 @@ class Load:
         """Run one client, which sends each request as soon as it has the reply to the one before, until `end_at`."""
         figures, draw, keys = self.figures[-1], self._random.random, self._args.keys
         needs_key = request["op"] != "ping"
-        before, _, behind = wire.encode({**request, "key": "@"} if needs_key else request).partition(b"@")
+        before, _, behind = strict_json.encode({**request, "key": "@"} if needs_key else request).partition(b"@")
         start = self._prefix.encode()
         reader = asyncio.StreamReader(REPLY_BYTES_MAX)
         protocol = asyncio.StreamReaderProtocol(reader)

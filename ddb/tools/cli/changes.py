@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
 from ddb.client.requests import given
@@ -119,7 +119,7 @@ def _words(program: str) -> list[str]:
 
 def _run(program: Sequence[str], message: dict[str, Any]) -> bool:
     """Run a program with the change as its input. Returns whether it succeeded."""
-    line = wire.encode(message) + b"\n"
+    line = strict_json.encode(message) + b"\n"
     sys.stdout.flush()
     try:
         done = wrapping.start(program, stdin=subprocess.PIPE, env={**os.environ, **variables(message)})
@@ -324,7 +324,7 @@ def diff(client: Client, args: argparse.Namespace) -> int:
     for key, (first, last) in sorted(touched.items()):
         old = _before(client, key, args.r1, first)
         new = {"new": last["value"]} if last["event"] == "put" else {}
-        if wire.encode([*old.values()]) != wire.encode([*new.values()]):
+        if strict_json.encode([*old.values()]) != strict_json.encode([*new.values()]):
             kind = "changed" if old and new else "removed" if old else "added"
             found.append({"change": kind, "key": key, **old, **new})
     if args.output == "json":

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.transport.servers import OF_REGISTRY
 from ddb.errors import DdbError, Unreachable
@@ -283,7 +283,7 @@ def _log_pages(client: Client, first: int | None, limit: int) -> dict[str, Any]:
 def entry_shown(entry: dict[str, Any]) -> str:
     """Describe an entry of the log: a command as JSON, or the members of a configuration."""
     if "config" not in entry:
-        return wire.encode(entry["command"]).decode()
+        return strict_json.encode(entry["command"]).decode()
     members = sorted(entry["config"]["members"], key=lambda m: str(m["name"]))
     return "members: " + ", ".join(m["name"] if m["voter"] else f"{m['name']} (learner)" for m in members)
 

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 
 import ddb.util.text
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, DdbError
 from ddb.util.paths import expanded
 from ddb.util.table import Table
@@ -157,7 +157,7 @@ def agrees(question: str) -> bool:
 
 def say_json(value: Any) -> None:
     """Print `value` as a line of JSON."""
-    say(wire.encode(value).decode())
+    say(strict_json.encode(value).decode())
 
 
 def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: str) -> None:
@@ -174,11 +174,11 @@ def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: s
     for page in pages:
         if not before:
             head = {field: value for field, value in page.items() if field not in (name, "more")}
-            before = f'{wire.encode(head).decode()[:-1]},"{name}":['
+            before = f'{strict_json.encode(head).decode()[:-1]},"{name}":['
         for item in page[name]:
-            sys.stdout.write(safe_for(sys.stdout, before + wire.encode(item).decode()))
+            sys.stdout.write(safe_for(sys.stdout, before + strict_json.encode(item).decode()))
             before = ","
-    say(f'{before.removesuffix(",")}],"more":{wire.encode(page.get("more", False)).decode()}}}')
+    say(f'{before.removesuffix(",")}],"more":{strict_json.encode(page.get("more", False)).decode()}}}')
 
 
 def new_file(args: argparse.Namespace) -> Path:
@@ -235,7 +235,7 @@ def reads_as_json(value: Any) -> bool:
     if not isinstance(value, str) or not _LIKE_JSON.match(value):
         return False
     try:
-        wire.decode_value(value.encode())
+        strict_json.decode_value(value.encode())
     except DdbError:
         return False
     return True
@@ -249,7 +249,7 @@ def one_key(key: str) -> str:
 
 def printable_json(value: Any) -> str:
     """Encode `value` as JSON with all unprintable characters escaped, so that it can't send commands to a terminal."""
-    text = wire.encode(value).decode()
+    text = strict_json.encode(value).decode()
     return text if text.isprintable() else "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
 
 
@@ -260,7 +260,7 @@ def parse_json(text: str, what: str) -> Any:
     """Decode the JSON `text`. Raises UsageError if it is invalid. `what` names the text in that error, such as
     "The value"."""
     try:
-        return wire.decode_value(text.encode("utf-8", "surrogateescape"))
+        return strict_json.decode_value(text.encode("utf-8", "surrogateescape"))
     except DdbError as error:
         raise UsageError(error.message.replace("The message", what)) from None
 

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.values import from_wire
 from ddb.tools.cli.console import OK, one_line, printable_json, say, say_verbatim, show, write
 from ddb.util.durations import duration
@@ -125,4 +125,4 @@ def as_variables(values: dict[str, Any]) -> dict[str, str]:
 
 
 def _text(value: Any) -> str:
-    return value if isinstance(value, str) else wire.encode(value).decode()
+    return value if isinstance(value, str) else strict_json.encode(value).decode()

@@ -14,7 +14,7 @@ import enum
 from collections import Counter
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.bare import Sender
 from ddb.errors import Compacted, Forbidden
 from ddb.protocol.recipe_lines import ROOT
@@ -63,7 +63,9 @@ class Past:
             return
         self.next.setdefault(key, change)
         old = change.get("previous") or {}
-        values = [wire.encode(item["value"]) for item in (old, change) if "value" in item and _is_permanent(item)]
+        values = [
+            strict_json.encode(item["value"]) for item in (old, change) if "value" in item and _is_permanent(item)
+        ]
         is_unchanged = len(values) == 2 and values[0] == values[1]
         # A put that only added a lease looks unchanged, so it is counted when the lease shows.
         self._counts[key] += (not is_unchanged) + ("leased" in old)

@@ -18,7 +18,7 @@ CHANGES_S: Final = 0.1  # the least time between two updates of the progress lin
 COLUMNS: Final = 80  # the width to assume if the terminal reports none
 CALL_S: Final = 5.0  # `insist` gives up one attempt after this long, and tries again
 PAUSE_S: Final = 0.2
-# A request may have at most wire.VALUES_MAX JSON values, counted by commas, colons and opening brackets. The stored
+# A request may have at most VALUES_MAX JSON values, counted by commas, colons and opening brackets. The stored
 # values may use this many, and the rest is left for the operations around them.
 SEPARATORS: Final = 200_000
 _CLEAR: Final = "\r\x1b[K"

@@ -24,7 +24,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
@@ -320,7 +320,7 @@ def _save(wanted: Sequence[Reversal], args: argparse.Namespace) -> str | None:
         for record in (one.operation() for one in wanted if not one.reason):
             # An import would start a time to live over.
             if record.pop("op") == "put" and ("ttl" not in record or is_delayed(record["key"])):
-                file.write(wire.encode(record) + b"\n")
+                file.write(strict_json.encode(record) + b"\n")
     complain(
         "This undo takes several steps, so the old values of non-expiring keys were saved to a file. "
         "If it is interrupted and they are no longer in the history, preview them with "
@@ -382,7 +382,7 @@ def _next_step(left: Iterable[Reversal], keys_max: int) -> list[Reversal]:
     for one in left:
         one.check_time()
         if not one.reason:
-            size += weight(wire.encode([_condition(one), one.operation()]), STEP_BYTES)
+            size += weight(strict_json.encode([_condition(one), one.operation()]), STEP_BYTES)
             if step and (size > STEP_BYTES or len(step) == keys_max):
                 break
             step.append(one)
@@ -450,5 +450,5 @@ def _is_full_step(changes: Sequence[Change]) -> bool:
     """Whether the `changes` of one revision are a step of a `delete_range` that stopped at its limit."""
     if any(change["event"] != "delete" or "reason" in change or "client" in change for change in changes):
         return False
-    size = sum(len(wire.encode(change["previous"]["value"])) for change in changes if "previous" in change)
+    size = sum(len(strict_json.encode(change["previous"]["value"])) for change in changes if "previous" in change)
     return len(changes) == DELETED_ROWS_MAX or size > DELETED_BYTES_MAX

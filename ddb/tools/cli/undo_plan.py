@@ -23,7 +23,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
 from ddb.errors import DdbError
 from ddb.protocol.queue_keys import INFO, QUEUES, WITH_VALUE, counted_by, folder_of, parse
@@ -279,4 +279,4 @@ def _is_same(old: dict[str, Any] | None, put: Change) -> bool:
     """Whether `put` has made its key what it was as `old`. This compares JSON, because Python takes True for 1."""
     if old is None or ("ttl" in old) != ("ttl" in put):
         return False
-    return wire.encode(old["value"]) == wire.encode(put["value"])
+    return strict_json.encode(old["value"]) == strict_json.encode(put["value"])

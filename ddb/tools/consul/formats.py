@@ -8,7 +8,7 @@ from fractions import Fraction
 from typing import Any, Final, TypeVar
 
 from ddb.errors import DdbError
-from ddb.wire import decode_value
+from ddb.strict_json import decode_value
 
 T = TypeVar("T")
 

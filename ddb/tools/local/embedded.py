@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Self, TypeVar, Unpack
 
-from ddb import wire
 from ddb.client.keywords import explains_keywords
 from ddb.errors import BadRequest, StartupError
 from ddb.net.addresses import addresses_at
 from ddb.process import parent
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.tools.local.child import POLL_S, STOP_TIMEOUT_S, Child, server_command
 from ddb.tools.local.node_options import Tuning, flags_of
 from ddb.util import real_time as time
@@ -301,7 +301,7 @@ def _wait_for_directory(directory: Path, main_file: str, deadline: float) -> Non
             may_wait = "in_use" in error.fields and time.monotonic() < deadline and waited_s < NOTICE_S + parent.LEAVE_S
             if not may_wait or (waited_s > NOTICE_S and _accepts_clients(directory)):
                 if "in_use" in error.fields and (address := _last_address(directory)) and _accepts_clients(directory):
-                    raise StartupError(IN_USE.format(directory, wire.format_address(*address)), in_use=True) from None
+                    raise StartupError(IN_USE.format(directory, format_address(*address)), in_use=True) from None
                 raise
             time.sleep(POLL_S)
         else:
@@ -314,7 +314,7 @@ def _wait_for_directory(directory: Path, main_file: str, deadline: float) -> Non
 
 def _last_address(directory: Path) -> tuple[str, int] | None:
     with contextlib.suppress(OSError, ValueError, BadRequest):
-        return wire.parse_address((directory / LAST_ADDRESS).read_text(encoding="utf-8").strip())
+        return parse_address((directory / LAST_ADDRESS).read_text(encoding="utf-8").strip())
     return None
 
 

@@ -8,8 +8,8 @@ import socket
 import sys
 from collections.abc import Iterable, Iterator
 
-from ddb import wire
 from ddb.errors import BadRequest, StartupError
+from ddb.protocol.host_port import format_address
 
 
 def choose_ports(host: str, first: int, count: int, registry: int | None) -> list[int]:
@@ -74,7 +74,7 @@ def _port_problem(host: str, ports: Iterable[int]) -> str:
                 pass
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
-                return f"Another program uses {wire.format_address(host, port)}"
+                return f"Another program uses {format_address(host, port)}"
             if error.errno == errno.EACCES:
                 return f"Listening on port {port} requires root privileges"
             reason = str(error.strerror).partition(" (while ")[0]  # cut off the address, which Python appends

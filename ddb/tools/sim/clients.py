@@ -13,12 +13,13 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.client.transport.failover import Call
 from ddb.client.transport.handshake import PING, Handshake
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Exchange, Failed, Sleep, Steps
 from ddb.errors import DdbError, OutcomeUnknown, Timeout
+from ddb.protocol.host_port import parse_address
 from ddb.tools.sim.host import Host, SimAlarm, SimLoop
 from ddb.tools.verify import hostile_values
 from ddb.tools.verify.history import Operation
@@ -87,7 +88,7 @@ class _Link:
         self._answer: Callable[[Answer], None] | None = None
         self._alarm: SimAlarm | None = None
         timeout_s = max(min(step.connect_s, step.deadline_at - loop.now()), 0.001)
-        self._channel = loop.connect(wire.parse_address(step.address), timeout_s)
+        self._channel = loop.connect(parse_address(step.address), timeout_s)
         self._channel.on_open = self._opened
         self._channel.on_close = self._closed
         self._channel.on_payload = self._received
@@ -108,7 +109,7 @@ class _Link:
     def _begin(self) -> None:
         if self._step is not None and self._step.expiry and self._handshake.questions(False, True, self._loop.now()):
             self._pinged_at = self._loop.now()
-            self._channel.send(wire.frame(wire.encode({"op": "ping"})))
+            self._channel.send(wire.frame(strict_json.encode({"op": "ping"})))
         else:
             self._send()
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from zlib import crc32
 
-from ddb import wire
+from ddb import strict_json
 from ddb.engine import lease_expiry
 from ddb.errors import CorruptStore
 from ddb.node import Node
@@ -144,7 +144,7 @@ class LeaseInvariants(Observer):
         fields = {name: value for name, value in reply.items() if name not in ("leader", "id")}
         if first is None:
             raise Violation(BY_LOG, "a client", f"{dict(request)!r} is answered with {fields!r}, and was never applied")
-        if wire.encode(fields) != wire.encode(wire.decode(first)):
+        if strict_json.encode(fields) != strict_json.encode(strict_json.decode(first)):
             raise Violation(SAME_REPLY, "a client", f"{dict(request)!r}: {fields!r}, and the first reply was {first!r}")
 
     def kept_alive(self, lease: int, asked: float) -> None:
@@ -222,7 +222,7 @@ class LeaseInvariants(Observer):
                 if self._first_replies[session, seq] != reply:
                     first = self._first_replies[session, seq]
                     raise Violation(ONCE, "a member", f"{command!r} at {rev}: {reply!r}, and first {first!r}")
-        elif op == "session_expire" and ok and wire.decode(reply)["expired"]:
+        elif op == "session_expire" and ok and strict_json.decode(reply)["expired"]:
             self._count("session expired")
         elif op == "lease_grant" and ok:
             self.leases[rev] = _Lease(command[1] / 1000, self._now(), self._jumped_s())

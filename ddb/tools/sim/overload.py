@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.protocol.request_size import SMALL_ROWS
 from ddb.state.table import Row
 from ddb.store import Store
@@ -88,4 +88,4 @@ class Flood:
 
 
 def _frame(request: Request) -> bytes:
-    return wire.frame(wire.encode({**request, "timeout": TIMEOUT_S}))
+    return wire.frame(strict_json.encode({**request, "timeout": TIMEOUT_S}))

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import DdbError, InvariantError
 from ddb.tools.sim.clock import Clock
 from ddb.tools.sim.cluster import Cluster, Plan, draw_plan
@@ -252,7 +252,7 @@ class Simulation:
                 cluster.hosts[name].pause()
             for request in ABANDONED:
                 channel = SimLoop(cluster.hosts["operator"]).connect((name, PORT))
-                channel.send(wire.frame(wire.encode(request)))
+                channel.send(wire.frame(strict_json.encode(request)))
                 channel.on_open = channel.close_when_flushed
             self._wait(0.01, lambda: False)
         cluster.hosts[name].resume()

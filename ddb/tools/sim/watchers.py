@@ -13,8 +13,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final, cast
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.protocol import codec
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Batch
 from ddb.state.kv import Change, StateMachine
 from ddb.tools.sim.host import Host, SimAlarm, SimLoop
@@ -58,7 +59,7 @@ class Changes:
                 self.events.append({"event": "delete", "key": key, "rev": rev})
             else:
                 encoded, _, _, version, _, _ = row
-                value = wire.decode_trusted(encoded)
+                value = strict_json.decode_trusted(encoded)
                 self.events.append({"event": "put", "key": key, "value": value, "rev": rev, "version": version})
 
 
@@ -115,7 +116,7 @@ class Watcher:
         rng = self._rng
         address = self._addresses[0] if self._is_sticky else rng.choice(self._addresses)
         self._awaits_reply = True
-        self._channel = channel = self._loop.connect(wire.parse_address(address))
+        self._channel = channel = self._loop.connect(parse_address(address))
         channel.on_open, channel.on_close, channel.on_payload = self._ask, self._reconnect, self._received
         self._restart_timer()
 
@@ -129,7 +130,7 @@ class Watcher:
             self._count("watch resumed")
         self._asked_committed = self._changes.history.committed
         assert self._channel is not None
-        self._channel.send(wire.frame(wire.encode(request)))
+        self._channel.send(wire.frame(strict_json.encode(request)))
 
     def _reconnect(self) -> None:
         self._channel = None
@@ -162,7 +163,7 @@ class Watcher:
         if self._stopped or self._channel is None:
             return
         self._restart_timer()
-        message = wire.decode_trusted(payload)
+        message = strict_json.decode_trusted(payload)
         if self._trace is not None:
             self._trace(f"{self.name} is told {payload.decode()}")
         self._changes.advance()

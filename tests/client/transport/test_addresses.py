@@ -15,7 +15,7 @@ import ddb
 from ddb import errors
 from ddb.client.transport.servers import FIRST_CONTACT
 from ddb.client.transport.timeouts import READ_ATTEMPT_S
-from ddb.wire import parse_address
+from ddb.protocol.host_port import parse_address
 from tests.support.either_client import Program
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, hold_port

@@ -14,11 +14,12 @@ from unittest import mock
 
 import pytest
 
-from ddb import errors, wire
+from ddb import errors, strict_json, wire
 from ddb.client.transport import aio_connections, attempts, connections, failover, timeouts
 from ddb.client.transport.connecting import ChosenServer
 from ddb.client.transport.servers import NO_HEARTBEAT_S, ClusterView
 from ddb.client.transport.steps import Answer, Exchange, Failed
+from ddb.protocol.host_port import parse_address
 from ddb.protocol.operations import HEARTBEAT
 from ddb.tools.sim.host import Host, SimLoop
 from ddb.tools.sim.server import Listener
@@ -26,13 +27,13 @@ from ddb.util import real_time
 from tests.support.scripted_servers import GET, LOST, PUT, A, B, C, World, knowing, no, ok
 from tests.support.simulated_tests import play_alone
 
-PROMISE = wire.encode(ok(heartbeats=True, address=A, members=3, leaderless=0))
+PROMISE = strict_json.encode(ok(heartbeats=True, address=A, members=3, leaderless=0))
 
 
-OF_REGISTRY = wire.encode(ok(node="registry"))
+OF_REGISTRY = strict_json.encode(ok(node="registry"))
 
 
-REPLY = wire.encode(ok(rev=7))
+REPLY = strict_json.encode(ok(rev=7))
 
 
 IN_SESSION = {**PUT, "client": 7, "seq": 1}
@@ -76,7 +77,7 @@ def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
     async def work() -> tuple[Answer, float, bytes]:
         program = asyncio.get_running_loop().host  # type: ignore[attr-defined]
         clock, node, service = program.clock, Host("a", program.clock, program.network, program.rng), mock.Mock()
-        Listener(node, SimLoop(node), wire.parse_address(A)).serve(service)
+        Listener(node, SimLoop(node), parse_address(A)).serve(service)
 
         def happen(what: bytes | float) -> None:
             if isinstance(what, bytes):
@@ -89,7 +90,7 @@ def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
         for at_s, what in script:
             clock.at(at_s, node, happen, what)
         (answer,) = await aio_connections.Connections(knowing(A, B), 5.0)._exchange(write(0.0))
-        return answer, clock.now, wire.encode([call.args[0] for call in service.request.call_args_list])
+        return answer, clock.now, strict_json.encode([call.args[0] for call in service.request.call_args_list])
 
     return play_alone(work())
 
@@ -112,7 +113,7 @@ SCRIPTS: dict[str, tuple[Script, bytes | None, float]] = {
     "its loop stalls": ([(0.1, PROMISE), (1.6, REPLY)], REPLY, 1.6),
     "paused with the client": ([(0.1, PROMISE), (0.2, 3.0), (3.4, HEARTBEAT), (3.9, REPLY)], REPLY, 3.9),
     "a busy registry": ([(0.1, OF_REGISTRY), (4.6, REPLY)], REPLY, 4.6),
-    "a server that knows no ping": ([(0.1, wire.encode(no("bad_request"))), (3.0, REPLY)], REPLY, 3.0),
+    "a server that knows no ping": ([(0.1, strict_json.encode(no("bad_request"))), (3.0, REPLY)], REPLY, 3.0),
 }
 
 
@@ -130,7 +131,7 @@ def test_a_write_waits_as_long_as_heartbeats_come(
 @pytest.mark.parametrize("client", [with_threads, with_asyncio])
 @pytest.mark.parametrize(
     ("script", "failure", "ends_s"),
-    [([], Failed, 1.2), ([(0.1, wire.encode(no("overloaded")))], errors.Overloaded, 0.1)],
+    [([], Failed, 1.2), ([(0.1, strict_json.encode(no("overloaded")))], errors.Overloaded, 0.1)],
 )
 def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_overloaded_at_connect_time(
     client: Callable[..., tuple[Answer, float, bytes]], script: Script, failure: type, ends_s: float

@@ -5,7 +5,7 @@ The facts come from the nodes' files and logs, not from their rules, so that old
 
 from __future__ import annotations
 
-from ddb import wire
+from ddb.protocol.host_port import format_address
 from ddb.tools.sim.invariants import Violation
 
 HEALS = "if every member runs and no copy does, the cluster serves again without an operator"
@@ -62,7 +62,7 @@ def _are_linked(site, running):
         id = other.raft.id
         member = one.raft.config.member(id)
         _, seen_at = one.program.identity.data.identity.seen.get(id, (None, None))
-        return member is not None and wire.format_address(*other.address) in (member.address, seen_at)
+        return member is not None and format_address(*other.address) in (member.address, seen_at)
 
     members = list(running.values())
     linked = members[:1]

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from ddb import wire
+from ddb import strict_json
 from ddb.config import NodeSettings, Timing
 from ddb.discovery.founder_grant import GrantFile
 from ddb.errors import DdbError, StartupError
@@ -25,6 +25,7 @@ from ddb.net.access import Access
 from ddb.net.addresses import Ends
 from ddb.net.limits import Limits
 from ddb.node import Node, Unused, set_data_aside
+from ddb.protocol.host_port import format_address
 from ddb.registry import Registry
 from ddb.security import certificates, tls
 from ddb.security.joining import CERTIFICATE
@@ -268,7 +269,7 @@ class RegistryProcess(Process):
         file = GrantFile(self.directory, system.disk)
         self.service = Registry(file, 3.0, system.loop.now)
         security = self.service.security
-        security.instructions.addresses = [wire.format_address(*REGISTRY)]
+        security.instructions.addresses = [format_address(*REGISTRY)]
         access = Access()
         if self.is_secured:
             certificate = security.begin([self.ip]).certificate
@@ -309,7 +310,7 @@ def simulated(lan):
             raise StartupError(error.message) from None
 
     def resolve(_, name, responder):
-        responder.reply(wire.encode({"ok": True, "resolves": False, "from": responder.connection.ends.remote}))
+        responder.reply(strict_json.encode({"ok": True, "resolves": False, "from": responder.connection.ends.remote}))
 
     ids = random.Random(lan.rng.getrandbits(64))
     replacements = {

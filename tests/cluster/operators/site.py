@@ -5,8 +5,9 @@ from __future__ import annotations
 from functools import partial
 from types import SimpleNamespace
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import DdbError
+from ddb.protocol.host_port import format_address, parse_address
 from ddb.security.credentials import ADMIN, Credentials
 from ddb.tools.sim.invariants import Violation
 from ddb.tools.verify import checker
@@ -80,11 +81,11 @@ class Site:
         replies = []
 
         def on_payload(payload):
-            replies.append(wire.decode_trusted(payload))
+            replies.append(strict_json.decode_trusted(payload))
             if len(replies) == len(requests):
                 channel.close()
 
-        channel.on_open = lambda: channel.send(b"".join(wire.frame(wire.encode(one)) for one in requests))
+        channel.on_open = lambda: channel.send(b"".join(wire.frame(strict_json.encode(one)) for one in requests))
         channel.on_payload = on_payload
         channel.on_close = lambda: done(replies[-1] if len(replies) == len(requests) else None)
         self.lan.clock.after(2 * TIMEOUT_S, channel.host, channel.close)
@@ -108,7 +109,7 @@ class Site:
             self.lan.run(0.2)  # for example, while the node prepares a backup
             return reply
 
-        return SimpleNamespace(call=call, servers=[wire.format_address(*process.address)])
+        return SimpleNamespace(call=call, servers=[format_address(*process.address)])
 
     def _keep_asking(self):
         """Like `curl`, these clients believe whoever answers at a member's address, or at one in the registry."""
@@ -116,7 +117,7 @@ class Site:
 
         def on_list(reply):
             if nodes := (reply or {}).get("nodes"):
-                self._use(wire.parse_address(rng.choice(nodes)["address"]), via_registry=True)
+                self._use(parse_address(rng.choice(nodes)["address"]), via_registry=True)
 
         if rng.random() < 0.25:
             self.send(REGISTRY, [{"op": "nodes"}], on_list)

@@ -14,8 +14,8 @@ import random
 import tempfile
 from pathlib import Path
 
-from ddb import wire
 from ddb.errors import DdbError
+from ddb.protocol.host_port import format_address
 from ddb.security.certificates import Key
 from ddb.security.joining import _parts
 from ddb.tools.admin.recovery import Recovery, restore
@@ -239,7 +239,7 @@ class Operator:
                 self.has_seen_cluster[stray] = seen_s + 0.5 if sees else 0.0
         listed = site.registry.service.nodes.values() if site.registry.program else ()
         # The registry doesn't wait for a member whose address another node has taken.
-        ours = {wire.format_address(*member.address) for member in site.members}
+        ours = {format_address(*member.address) for member in site.members}
         is_misled = self.lan.sides and any(node.address in ours for node in listed)
         if any(node.cluster == site.cluster and node.holds.members for node in listed):
             self.heard_at = self.lan.clock.now

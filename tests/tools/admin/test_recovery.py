@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.config import CheckpointPolicy
 from ddb.engine import backup_copy
 from ddb.errors import Compacted, DdbError, StartupError
@@ -63,7 +63,7 @@ def model(cluster: Simulated, upto: int) -> State:
 def state_of(cluster: Simulated, name: str) -> State:
     """The state of the node `name`."""
     rows = cluster.node(name).engine.replica.machine.table.rows()
-    return {key: (wire.decode_trusted(row[0]), row[1], row[3]) for key, row in rows}
+    return {key: (strict_json.decode_trusted(row[0]), row[1], row[3]) for key, row in rows}
 
 
 def killed_at_every_step(original: SimDisk, act: Callable[[SimDisk], object]) -> Iterator[SimDisk]:
@@ -93,7 +93,9 @@ def test_a_backup_under_load_restores_to_the_state_of_its_revision(busy: Simulat
     assert len(right) > 5
     with closing(sqlite_snapshot.connect(disk, FILE)) as connection:
         rows = connection.execute("SELECT key, value, rev, version FROM data").fetchall()
-    assert {key: (wire.decode_trusted(value.encode()), rev, version) for key, value, rev, version in rows} == right
+    assert {
+        key: (strict_json.decode_trusted(value.encode()), rev, version) for key, value, rev, version in rows
+    } == right
 
     assert restore(FILE, Path("/n1"), disk).applied == made["rev"]
     new = started("n1", disk, nodes=3)

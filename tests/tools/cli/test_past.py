@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.commands import prepare, prepare_read
 from ddb.protocol.grammar import timed
@@ -54,7 +54,7 @@ class Node(stored_state.Db):
         self.log.append(encode_batch(self.machine.applied + 1, 1, self.now_ms, [entry]))
         (reply,) = self.machine.apply_batch(self.log[-1])
         self.model[self.machine.applied] = self.folder()
-        return wire.decode(reply)
+        return strict_json.decode(reply)
 
     def folder(self):
         rows = [(key, row) for key in KEYS if (row := self.store.row(key))]
@@ -69,7 +69,7 @@ class Node(stored_state.Db):
             return {"leases": [1] if request["key"] in self.machine.leases.of else []}
         if request["op"] == "history" or "rev" in request:
             return self.read(**request)
-        return wire.decode(self.history.answer(self.store, prepare_read(request), self.machine.applied))
+        return strict_json.decode(self.history.answer(self.store, prepare_read(request), self.machine.applied))
 
     def _call_many(self, requests, timeout_s):
         return map(self.call, requests)
@@ -141,7 +141,7 @@ def check_get(run, node, rev, seen):
             assert code == 1
             seen["unknown value" if is_permanent else "no permanent value"] += 1
         else:
-            assert (wire.encode(reply["value"]) if reply["found"] else None) == value, (key, rev)
+            assert (strict_json.encode(reply["value"]) if reply["found"] else None) == value, (key, rev)
             seen["value"] += 1
 
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import BadRequest
 from ddb.net.client_connection import Responder
 from ddb.net.connection import Connection
@@ -645,7 +645,7 @@ def test_replies_leave_in_the_order_of_the_requests(place: Place) -> None:
     place.loop.post(first.reply, b'{"ok":true,"n":1}')
     place.loop.post(first.reply, b'{"ok":true,"n":"again"}')
     place.until(lambda: len(caller.heard) == 3)
-    assert [wire.decode(reply).get("n") for reply in caller.heard] == [1, None, 3]
+    assert [strict_json.decode(reply).get("n") for reply in caller.heard] == [1, None, 3]
 
 
 def test_a_request_whose_client_is_gone_counts_as_answered(place: Place) -> None:

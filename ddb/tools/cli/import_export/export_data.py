@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.client.requests import next_page
@@ -252,7 +252,7 @@ class Exporter:
 
 
 def _line(value: dict[str, Any]) -> bytes:
-    return wire.encode(value) + b"\n"
+    return strict_json.encode(value) + b"\n"
 
 
 @dataclass(slots=True)
@@ -290,12 +290,12 @@ def _copied(item: dict[str, Any]) -> bytes:
 def put(key: str, value: Any, ttl_s: float | None = None) -> bytes:
     """The line of an export that sets `key` to `value`, for `ttl_s` if the key expires."""
     ttl = b"" if ttl_s is None else b',"ttl":%r' % ttl_s
-    return b'{"key":%b,"value":%b%b}\n' % (wire.encode_string(key), wire.encode(value), ttl)
+    return b'{"key":%b,"value":%b%b}\n' % (strict_json.encode_string(key), strict_json.encode(value), ttl)
 
 
 def deleted(key: str) -> bytes:
     """The line of an export that records the deletion of `key`."""
-    return b'{"key":%b,"deleted":true}\n' % wire.encode_string(key)
+    return b'{"key":%b,"deleted":true}\n' % strict_json.encode_string(key)
 
 
 def read(line: bytes, into: str = "") -> dict[str, Any]:
@@ -309,7 +309,7 @@ def decoded(line: bytes) -> dict[str, Any]:
     if len(line) > LINE_BYTES_MAX:
         raise BadRequest(f"The line is longer than {LINE_BYTES_MAX >> 20} MiB.")
     try:
-        record = wire.decode_value(line)
+        record = strict_json.decode_value(line)
     except (BadRequest, TooLarge) as error:
         raise BadRequest(error.message.replace("The message", "The line")) from None
     if not isinstance(record, dict):

@@ -23,7 +23,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import ROOT, replaced_log
 from ddb.errors import BadRequest, DdbError, TooLarge
@@ -144,9 +144,9 @@ def _operation(record: dict[str, Any], into: str) -> dict[str, Any]:
 
 def _fits_a_batch(line: bytes) -> bool:
     """Whether the record in `line` is flat enough for a batch, which nests it two levels deeper."""
-    if line.count(b"[") + line.count(b"{") > wire.DEPTH_MAX - 2:
+    if line.count(b"[") + line.count(b"{") > strict_json.DEPTH_MAX - 2:
         try:
-            wire.decode_value(b"[[%b]]" % line)
+            strict_json.decode_value(b"[[%b]]" % line)
         except (BadRequest, TooLarge):
             return False
     return True

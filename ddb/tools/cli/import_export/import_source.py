@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest, TooLarge
 from ddb.protocol.commands import ENTRY_BYTES_MAX
 from ddb.tools.cli.console import UsageError
@@ -145,7 +145,7 @@ class Source:
                 # The caller sizes its batches by the line. A value that was decoded from base64 may be longer as JSON,
                 # so encode the record again.
                 decodes = self._document is None and self.form in ENCODED
-                yield record, wire.encode(record) if decodes else line
+                yield record, strict_json.encode(record) if decodes else line
 
     def _next(self) -> bytes | None:
         """Read the next line, advance `place`, and return the line without surrounding whitespace. None at the end."""
@@ -198,7 +198,7 @@ class Source:
     def _line_of(self, entry: Entry) -> bytes:
         """Encode `entry` as a line of an export. Raises UsageError if a node would refuse it."""
         try:
-            line = wire.encode(entry.record) + b"\n"
+            line = strict_json.encode(entry.record) + b"\n"
             export_data.read(line, self.into)
             if len(line) > ENTRY_BYTES_MAX:
                 raise TooLarge(f"The value is larger than {ENTRY_BYTES_MAX >> 20} MiB.")

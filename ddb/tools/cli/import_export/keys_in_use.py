@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.values import to_wire
 from ddb.errors import Forbidden
@@ -95,7 +95,7 @@ class KeysInUse:
         is_own = was_free or _name(item) in self._own_items
         if "value" not in op or item.folder == INFO:
             return is_own
-        if wire.encode(op["value"]) in there.values():
+        if strict_json.encode(op["value"]) in there.values():
             return False  # it is there already, and writing it again would double it or take it from its worker
         if is_own and item.folder in there:
             return True
@@ -109,4 +109,4 @@ def _name(item: ItemKey) -> str:
 
 def _values_of(item: ItemKey, values: dict[str, Any]) -> dict[str, bytes]:
     """Those of `values` that have the place of `item`, as JSON by their folders."""
-    return {folder: wire.encode(values[key]) for folder in WITH_VALUE if (key := item.within(folder)) in values}
+    return {folder: strict_json.encode(values[key]) for folder in WITH_VALUE if (key := item.within(folder)) in values}

@@ -27,7 +27,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client, connect
 from ddb.client.recipe_keys import is_held, value_to_copy
@@ -149,7 +149,7 @@ class Mirror:
                 "use --into to place the copy outside that prefix."
             )
         self._identity = {"source": ours, "prefix": prefix, "into": into}
-        self._key = POSITIONS + hashlib.sha256(wire.encode(self._identity)).hexdigest()[:16]
+        self._key = POSITIONS + hashlib.sha256(strict_json.encode(self._identity)).hexdigest()[:16]
         self._run_id = secrets.token_hex(8)
         self._rev = 0  # the revision of the position's key in the target, as last read or written
         self._last: dict[str, Any] = {}  # the fields of that stored position
@@ -246,7 +246,9 @@ class Mirror:
                 key = item["key"]
                 if key in wanted:
                     is_permanent = "ttl" not in wanted[key] and "ttl" not in item
-                    if is_permanent and wire.encode([value_to_copy(wanted[key])]) == wire.encode([item["value"]]):
+                    if is_permanent and strict_json.encode([value_to_copy(wanted[key])]) == strict_json.encode(
+                        [item["value"]]
+                    ):
                         del wanted[key]
                 elif not key.startswith(POSITIONS):
                     yield {"op": "delete", "key": key}
@@ -394,4 +396,4 @@ def _steps(groups: Iterable[tuple[list[Op], int]]) -> Iterator[tuple[list[Op], i
 
 def _size(op: Op) -> int:
     """The size of `op`, as it counts towards STEP_BYTES."""
-    return len(op["key"]) + (weight(wire.encode(op["value"]), STEP_BYTES) if "value" in op else 0)
+    return len(op["key"]) + (weight(strict_json.encode(op["value"]), STEP_BYTES) if "value" in op else 0)

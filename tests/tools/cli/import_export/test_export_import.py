@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.generated.client import Client, connect
 from ddb.errors import BadRequest, Compacted, SessionExpired
 from ddb.tools.cli.arguments import find, parse
@@ -426,7 +426,7 @@ def test_an_export_that_is_too_old_to_resume_begins_anew(
     source: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     head = {"ddb": "export", "version": 1, "cluster": source.status()["cluster"], "from": 1, "range": {}}
-    (tmp_path / "all.part").write_bytes(wire.encode(head) + b"\n" + export_data.put("a", "yesterday"))
+    (tmp_path / "all.part").write_bytes(strict_json.encode(head) + b"\n" + export_data.put("a", "yesterday"))
     source.batch([{"op": "put", "key": key, "value": "today"} for key in ("b", "c")])
     monkeypatch.setattr(export_data, "PAGE_ITEMS", 1)
     call = source.call

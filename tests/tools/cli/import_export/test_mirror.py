@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.generated.client import Client, connect
 from ddb.errors import NoLeader
 from ddb.tools.cli.import_export import mirror
@@ -277,7 +277,7 @@ def test_no_batch_exceeds_the_limit_on_values_per_request() -> None:
     steps = [ops for ops, _ in mirror._steps(([op], 0) for op in many)]
     assert [op for ops in steps for op in ops] == many and len(steps) == 2
     for ops in steps:
-        wire.decode(wire.encode({"op": "txn", "then": ops}))
+        strict_json.decode(strict_json.encode({"op": "txn", "then": ops}))
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from ddb import aio, wire
+from ddb import aio, strict_json
 from ddb.state.expiry import EXPIRED
 from ddb.state.table import ENDS, VALUE
 from tests.mutants.planting import mutant
@@ -99,7 +99,7 @@ class Expiry(Workload):
                 elif row is not None and key == "counter":
                     self._lives[key] = life or Life(COUNTER_TTL_S, int(row[VALUE]) / 1000, now)
                 elif row is not None:
-                    self._lives[key] = Life(*wire.decode_trusted(row[VALUE]), now)
+                    self._lives[key] = Life(*strict_json.decode_trusted(row[VALUE]), now)
                     self.require(bool(row[ENDS]) == bool(self._lives[key].ttl_s), NEVER_EARLY, row)
         for key, life in self._lives.items():
             if life.ttl_s is not None:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from ddb import wire
+from ddb import strict_json
 from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
 from ddb.errors import CorruptStore
 from ddb.protocol.commands import prefix_end
@@ -78,7 +78,7 @@ class Backup:
                 elif 0 < ends_ms <= clock_ms and not is_delayed(key):
                     self._left_out["that had already expired"] += 1
                 else:
-                    value = wire.decode_trusted(data)
+                    value = strict_json.decode_trusted(data)
                     if key.startswith(ROOT):
                         value = value_to_copy({"key": key, "value": value, "rev": rev})
                     yield export_data.put(key, value, max(ends_ms - clock_ms, 1) / 1000 if ends_ms else None)

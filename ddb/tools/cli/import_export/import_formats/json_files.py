@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
+from ddb.strict_json import DIGITS_MAX
 from ddb.tools.cli.import_export.export_data import is_about_export
 from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, exact_float, shown
 from ddb.tools.cli.import_export.import_formats.records import (
@@ -29,7 +30,6 @@ from ddb.tools.cli.import_export.import_formats.records import (
     origin_of,
 )
 from ddb.util.plural import plural
-from ddb.wire import DIGITS_MAX
 
 EXAMPLES: Final = '{"city":"Oslo"} or [{"key":"city","value":"Oslo"}]'
 ETCD_REPLY: Final = frozenset({"header", "kvs", "more", "count"})

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import OutcomeUnknown
 from ddb.state.expiry import EXPIRED
 from ddb.state.table import VALUE
@@ -100,7 +100,7 @@ class History:
         now = self._sim.now
         if replaced := self.live.pop(key, None):
             replaced.gone_at = now
-        value = row and wire.decode_trusted(row[VALUE])
+        value = row and strict_json.decode_trusted(row[VALUE])
         command = next(filter(has_made, reversed(self.commands)), None)
         change = Change(self.rev, key, bool(row), value, replaced, command, session == EXPIRED, now)
         if row:

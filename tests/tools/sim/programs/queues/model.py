@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ddb import wire
+from ddb import strict_json
 from ddb.node import Node
 from ddb.protocol.grammar import WRAPPERS, Command
 from ddb.protocol.messages import Batch
@@ -105,7 +105,7 @@ class Model:
                 self._clock_ms = command[1]
             if command[0] not in WRAPPERS:
                 self._run.note("the cluster", f"applies {rev}: {command} {reply.decode()}")
-                if (fields := wire.decode_trusted(reply))["ok"]:
+                if (fields := strict_json.decode_trusted(reply))["ok"]:
                     self._apply(command, fields)
         if entries:
             self._compare(machine)
@@ -221,5 +221,5 @@ class Model:
             if item.state in ("delayed", "failed"):
                 is_set_aside = item.key(ITEM) not in stored
                 self._require(is_set_aside, NEVER_EARLY if item.state == "delayed" else ATTEMPTS, item)
-            self._require(stored.pop(item.key(), None) == wire.encode(item.value), KEPT, item)
+            self._require(stored.pop(item.key(), None) == strict_json.encode(item.value), KEPT, item)
         self._require(not stored, KEPT, stored)
