@@ -10,7 +10,7 @@ Example::
 To read how the database works, begin with election.py, raft.py, replication.py, replica/reads.py and
 replica/replica.py. The whole order is in docs/architecture.md.
 
-tools/local/embedded.py has `start_node` and `start_registry`, and client/generated/api.py lists what else is in `ddb`.
+local/embedded.py has `start_node` and `start_registry`, and client/generated/api.py lists what else is in `ddb`.
 Both are loaded on first use, because every server and tool imports this package.
 """
 
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from ddb import testing as testing
     from ddb.client.generated.api import *  # noqa: F403
     from ddb.errors import StartupError as StartupError
-    from ddb.tools.local.embedded import NodeProcess as NodeProcess
-    from ddb.tools.local.embedded import RegistryProcess as RegistryProcess
-    from ddb.tools.local.embedded import start_node as start_node
-    from ddb.tools.local.embedded import start_registry as start_registry
+    from ddb.local.embedded import NodeProcess as NodeProcess
+    from ddb.local.embedded import RegistryProcess as RegistryProcess
+    from ddb.local.embedded import start_node as start_node
+    from ddb.local.embedded import start_registry as start_registry
 else:
     _SERVER_EXPORTS = dict.fromkeys(
-        ("start_node", "NodeProcess", "start_registry", "RegistryProcess"), "ddb.tools.local.embedded"
+        ("start_node", "NodeProcess", "start_registry", "RegistryProcess"), "ddb.local.embedded"
     )
     _SERVER_EXPORTS["StartupError"] = "ddb.errors"
 

@@ -10,7 +10,7 @@ Invariants:
 
 - A node has at most one fault, which lasts until it is healed.
 - A cluster ignores `DDB_*` variables, and changes neither the environment nor the signal handlers.
-- No server outlives this program (tools/local/child.py).
+- No server outlives this program (local/child.py).
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ if not IS_UNIX:  # checked first, because the imports below would fail with a le
 
 from ddb.client.generated.client import Client, connect
 from ddb.errors import BadRequest, DdbError, NoLeader
+from ddb.local.child import Child
+from ddb.local.node_options import Tuning, flags_of
 from ddb.tools.admin.cluster_status import TIMEOUT_S as STATUS_TIMEOUT_S
 from ddb.tools.local import local_cluster
-from ddb.tools.local.child import Child
-from ddb.tools.local.node_options import Tuning, flags_of
 from ddb.util import real_time as time
 from ddb.util.paths import expanded
 

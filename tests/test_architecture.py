@@ -38,7 +38,7 @@ LAYERS = (
     "cluster tracing",
     "engine registry",
     "service",
-    "node",
+    "local node",
     "tools",
     "testing __main__",
     "__init__",

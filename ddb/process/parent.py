@@ -1,4 +1,4 @@
-"""A server that a program has started (tools/local/child.py) ends with that program, and keeps its own log short.
+"""A server that a program has started (local/child.py) ends with that program, and keeps its own log short.
 
 The program puts its process id in an environment variable, and holds the other end of the server's standard input. The
 program counts as ended when the server's parent process changes, or when that input closes. Neither sign is enough

@@ -5,7 +5,7 @@
     state.db        the snapshot (sqlite_snapshot.py)
     certificate.pem proves which machine this is, in a secured cluster (security/joining.py)
     ddb.sock        takes the connections of local programs
-    ddb.log         the output of a node that a program has started (tools/local/embedded.py)
+    ddb.log         the output of a node that a program has started (local/embedded.py)
     ddb.address     where such a node last listened
     private         marks a node that listened only on loopback (cluster/data_reuse.py)
     secured         marks a node that learnt from a peer that its cluster is secured

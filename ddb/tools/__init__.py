@@ -2,7 +2,7 @@
 
 - cli/: the command line. Begin with cli/main.py.
 - admin/: the work behind `ddb status`, `doctor`, `restore` and `recover`.
-- local/: servers as child processes, for `ddb up`, `ddb.start_node` and `ddb.testing`.
+- local/: a cluster on this machine, for `ddb up` and `ddb.testing`.
 - consul/: a gateway that speaks Consul's API.
 - sim/: the simulator, which runs a whole cluster from one seed.
 - verify/: the linearizability checker.

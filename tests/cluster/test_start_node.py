@@ -20,9 +20,9 @@ import pytest
 
 import ddb
 from ddb.config import node_parser
-from ddb.tools.local import embedded
-from ddb.tools.local.child import Child
-from ddb.tools.local.node_options import Tuning
+from ddb.local import embedded
+from ddb.local.child import Child
+from ddb.local.node_options import Tuning
 from tests.support.harness import Cluster, ask, hold_port, wait
 from tests.support.processes import BYTECODE, HAS_PROC, environment, gone, ps
 from tests.support.proving import few

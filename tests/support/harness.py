@@ -37,9 +37,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ddb.errors import StartupError
+from ddb.local.child import Child
 from ddb.net.unix_socket import short_name
 from ddb.tools.local import ports
-from ddb.tools.local.child import Child
 from tests.support.processes import Fork, environment
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ _numbers = itertools.count()
 
 def forked_servers() -> contextlib.AbstractContextManager[object]:
     """Return a context manager that makes `ddb.testing` start its servers through the fork server."""
-    return mock.patch("ddb.tools.local.child.subprocess", SimpleNamespace(Popen=Forked))
+    return mock.patch("ddb.local.child.subprocess", SimpleNamespace(Popen=Forked))
 
 
 class Up:

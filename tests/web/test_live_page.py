@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ddb.tools.local.child import LISTENING, Child
+from ddb.local.child import LISTENING, Child
 from ddb.tools.local.faults_and_restarts import FaultInjector
 from tests.support.alone import proc
 from tests.support.browser import Browser, Page, needs_chromium

@@ -310,8 +310,8 @@ def up(_: None, args: argparse.Namespace) -> int:
     With --json, ddb prints one line when the cluster is ready and sends all other output to standard error.
     """
     # Imported here, because only this command needs the code that runs child processes.
+    from ddb.local.child import Child
     from ddb.tools.local import local_cluster
-    from ddb.tools.local.child import Child
     from ddb.tools.local.up import description, run, welcome
 
     settings = local_cluster.Settings(

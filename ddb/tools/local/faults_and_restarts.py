@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from ddb.tools.local.child import Child
+from ddb.local.child import Child
 from ddb.tracing.faults import HEAL_S
 
 

@@ -2,7 +2,7 @@
 
 - These are the programs that run in production. Each has its own process, port, directory and log.
 - The directory holds the cluster. Run with the same directory again, and you get the same data.
-- All processes end with this one (child.py).
+- All processes end with this one (local/child.py).
 - Nothing here changes this process's environment or signal handlers, so any thread may run a cluster.
 """
 
@@ -20,11 +20,11 @@ from typing import Any, Final, TextIO
 from ddb.client.generated.client import connect
 from ddb.discovery.founder_grant import Grant, GrantFile
 from ddb.errors import BadRequest, StartupError, Unreachable
+from ddb.local.child import FAULTS, STOP_TIMEOUT_S, Child, server_command
 from ddb.net.server import SOCKET
 from ddb.security.credentials import ADMIN
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 from ddb.tools.admin import cluster_status
-from ddb.tools.local.child import FAULTS, STOP_TIMEOUT_S, Child, server_command
 from ddb.tools.local.ports import choose_ports, hold_port
 from ddb.util import real_time as time
 from ddb.util.plural import plural

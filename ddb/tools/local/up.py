@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from ddb.local.child import FAULTS, Child
 from ddb.tools.admin import cluster_status
-from ddb.tools.local.child import FAULTS, Child
 from ddb.tools.local.faults_and_restarts import FaultInjector
 from ddb.tools.local.interrupts import Interrupts
 from ddb.tools.local.local_cluster import Say, Settings, addresses_of, cluster, views_of

@@ -15,8 +15,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from ddb.local.child import Child
 from ddb.tools.admin import cluster_status
-from ddb.tools.local.child import Child
 from ddb.tools.verify.workload import Fault
 
 FIRST_S: Final = (0.3, 0.8)  # the range from which the delay before the first fault is drawn

@@ -19,7 +19,7 @@ from unittest.mock import Mock
 import pytest
 
 from ddb import connect
-from ddb.tools.local.child import Child
+from ddb.local.child import Child
 from ddb.tools.local.local_cluster import Settings
 from tests.support.harness import ask, hold_port, wait
 from tests.support.processes import DDB, Forked, environment, gone, run

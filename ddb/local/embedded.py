@@ -20,11 +20,11 @@ from typing import Final, Self, TypeVar, Unpack
 
 from ddb.client.keywords import explains_keywords
 from ddb.errors import BadRequest, StartupError
+from ddb.local.child import POLL_S, STOP_TIMEOUT_S, Child, server_command
+from ddb.local.node_options import Tuning, flags_of
 from ddb.net.addresses import addresses_at
 from ddb.process import parent
 from ddb.protocol.host_port import format_address, parse_address
-from ddb.tools.local.child import POLL_S, STOP_TIMEOUT_S, Child, server_command
-from ddb.tools.local.node_options import Tuning, flags_of
 from ddb.util import real_time as time
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
 

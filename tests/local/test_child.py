@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from ddb.errors import StartupError
+from ddb.local.child import Child, server_command
 from ddb.process import parent
-from ddb.tools.local.child import Child, server_command
 from tests.support.harness import ask, wait
 
 Make = Callable[..., Child]
