@@ -104,7 +104,7 @@ def speed(options: Options, programs: Programs, ours: Cluster) -> str:
         for cluster in clusters:
             fill(cluster, "jobs", options.items + max(counts))  # `work` does one item after the last that counts
         loops = [(ours, "work"), *((cluster, "take") for cluster in clusters)]
-        if options.against and Path(options.against, "ddb/client/aio/queue_worker.py").exists():  # 5.4.0 or newer
+        if options.against:
             loops.append((clusters[1], "work"))
         titles = [f"{cluster.title}, `{kind}`" if cluster.name == "ddb" else cluster.title for cluster, kind in loops]
         for number in range(options.rounds):

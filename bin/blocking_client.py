@@ -109,18 +109,19 @@ def blocking(source: str, name: str) -> str:
 def generated() -> dict[Path, str]:
     """The generated files, and what they should contain."""
     files = {GENERATED / "__init__.py": PACKAGE}
-    for source in sorted(CLIENT.glob("aio/[a-z]*.py")):
-        files[GENERATED / source.name] = blocking(source.read_text(encoding="utf-8"), f"aio/{source.name}")
+    for source in sorted(CLIENT.glob("aio/**/*.py")):
+        name = source.relative_to(CLIENT / "aio").as_posix()
+        files.setdefault(GENERATED / name, blocking(source.read_text(encoding="utf-8"), f"aio/{name}"))
     return files
 
 
 def main() -> None:
     """Write the generated files, and delete those whose source is gone."""
     files = generated()
-    GENERATED.mkdir(exist_ok=True)
-    for path in set(GENERATED.glob("*.py")) - set(files):
+    for path in set(GENERATED.rglob("*.py")) - set(files):
         path.unlink()
     for path, text in files.items():
+        path.parent.mkdir(exist_ok=True)
         path.write_text(text, encoding="utf-8")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import pkgutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -68,8 +69,9 @@ def test_the_garbage_collector_is_on_again_after_the_imports() -> None:
 def test_importing_the_client_also_imports_all_recipe_modules(statement: str, folder: str) -> None:
     """A program may first use a recipe in a signal handler, after a fork or at exit, where an import can hang or fail."""
     loaded = output_of(f"import sys; {statement}; print(*sys.modules)")
-    parts = {path.stem for path in (REPOSITORY / "ddb" / "client" / folder).glob("[a-z]*.py")} - {"api"}
-    assert parts and {f"ddb.client.{folder}.{part}" for part in parts} <= set(loaded)
+    found = pkgutil.walk_packages([str(REPOSITORY / "ddb" / "client" / folder)], f"ddb.client.{folder}.")
+    parts = {module.name for module in found} - {f"ddb.client.{folder}.api"}
+    assert f"ddb.client.{folder}.queues.queue_worker" in parts and parts <= set(loaded)
 
 
 @pytest.mark.slow

@@ -13,8 +13,11 @@ import pytest
 
 from ddb import config, strict_json
 from ddb.client import periods
-from ddb.client.aio import client, core, once, recipe, session_pool, view_follower
-from ddb.client.aio.queue_attempt import FINISH_WRITES
+from ddb.client.aio import client, core, recipe
+from ddb.client.aio.locks import once
+from ddb.client.aio.queues.queue_attempt import FINISH_WRITES
+from ddb.client.aio.sessions import session_pool
+from ddb.client.aio.views import view_follower
 from ddb.client.replicated import user_class
 from ddb.client.transport import aio_connections
 from ddb.discovery import registered_node

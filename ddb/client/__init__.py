@@ -9,7 +9,7 @@
 
 Both clients share the files in this folder. For example, `db.lock("printer").acquire()` takes this path:
 
-- aio/locks.py: `Semaphore._join` puts a key with a lease, and waits until it is the lock's oldest key.
+- aio/locks/locks.py: `Semaphore._join` puts a key with a lease, and waits until it is the lock's oldest key.
 - aio/core.py: `Core.call` asks for the lease, as it sends most requests. aio/recipe_support.py puts the key.
 - transport/failover.py: `Call.run` chooses the node, and asks another one if that fails.
 - transport/aio_connections.py: `Connections._exchange` sends the bytes.

@@ -1,4 +1,4 @@
-"""When a job of `Client.once` is due, and the record of its runs. Nothing here does I/O: aio/once.py does that.
+"""When a job of `Client.once` is due, and the record of its runs. Nothing here does I/O: aio/locks/once.py does that.
 
 The rule is the generic cell rate algorithm (GCRA), a leaky bucket. The record has an *anchor*, the moment for which the
 last run counts. The next run is due one period later, and may start up to a quarter of a period early. An early run

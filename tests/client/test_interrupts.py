@@ -22,7 +22,7 @@ import ddb
 from ddb import aio, errors
 from ddb.client import undo
 from ddb.client.generated.client import Client
-from ddb.client.generated.queue_removal import Removal
+from ddb.client.generated.queues.queue_removal import Removal
 from ddb.client.runtime.threads import interrupt_safe_exit
 from ddb.client.transport import aio_connections
 from ddb.client.transport.connections import Connections, Link, Stream

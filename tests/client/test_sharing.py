@@ -15,7 +15,7 @@ import pytest
 
 from ddb import aio, errors
 from ddb.client.generated.client import Client
-from ddb.client.generated.holds import Hold
+from ddb.client.generated.locks.holds import Hold
 from tests.support.harness import Cluster
 from tests.support.timeouts import HANG_S
 

@@ -29,7 +29,7 @@ SOURCES = [
     "ddb/replica",
     "ddb/engine",
     "ddb/storage",
-    *(f"ddb/client/aio/{name}.py" for name in ("leases", "locks", "holds")),
+    *(f"ddb/client/aio/{name}.py" for name in ("leases", "locks/locks", "locks/holds")),
 ]
 # The first two fail for almost any change, whatever it does. The others run ddb in other processes, or not at all.
 IGNORED = [

@@ -20,9 +20,9 @@ from ddb.errors import BadRequest
 from tests.support.literals import texts
 
 PINNED = Path(__file__).with_name("stored_texts.txt")
-NEVER_STORED = {"commands", "history", "job_records"}  # they validate requests and answer reads
+NEVER_STORED = {"history"}  # it only answers reads
 MODULES = [f"ddb.state.{one.name}" for one in pkgutil.iter_modules(state.__path__) if one.name not in NEVER_STORED]
-MODULES.append("ddb.engine.migration")
+MODULES += ["ddb.protocol.queue_keys", "ddb.protocol.recipe_lines", "ddb.engine.migration"]
 # Only a scan with `columns` uses these, and a txn refuses that field (test_kv.py).
 OF_COLUMNS = {repr('{"ok":true,"keys":['), repr('],"values":[')}
 ADVICE = "Restore any missing text. Add a new one to stored_texts.txt only if it belongs to a new feature level."

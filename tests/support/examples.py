@@ -18,7 +18,10 @@ from typing import Any
 
 from ddb.client import generated
 
-MODULES = [module.name for module in pkgutil.iter_modules(generated.__path__)]
+MODULES = [
+    module.name.removeprefix("ddb.client.generated.")
+    for module in pkgutil.walk_packages(generated.__path__, "ddb.client.generated.")
+]
 BLOCKING = [f"generated.{name}" for name in MODULES]
 ASYNCIO = [f"aio.{name}" for name in MODULES]
 OPTIONS = doctest.ELLIPSIS | doctest.IGNORE_EXCEPTION_DETAIL

@@ -4,8 +4,8 @@ A client is built in four layers, and each class extends the one before it. Read
 
 - operations.py: `Operations` builds requests and reads replies.
 - leases.py: `LeaseOwner` adds leases.
-- core.py: `Core` adds sessions (sessions.py, session_pool.py) and watches.
-- client.py: `Client` adds pipelines, transactions and recipes (locks.py, barriers.py, queues.py, replicated.py).
+- core.py: `Core` adds sessions/, outages/ and watches.
+- client.py: `Client` adds pipelines, transactions and the recipes: locks/, queues/, views/ and replicated/.
 
-recipe.py and holds.py have the base classes of the recipes.
+recipe.py has the base class of the recipes, and recipe_support.py lists what they may use of the client.
 """

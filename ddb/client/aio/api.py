@@ -1,14 +1,14 @@
 """Everything that a program can import from `ddb.aio`."""
 
-from ddb.client.aio.barriers import Barrier, DoubleBarrier
 from ddb.client.aio.client import Client, connect
 from ddb.client.aio.leases import Lease
-from ddb.client.aio.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
-from ddb.client.aio.queues import Counter, Queue, Task
-from ddb.client.aio.replicated import Replicated
-from ddb.client.aio.sessions import Session
+from ddb.client.aio.locks.barriers import Barrier, DoubleBarrier
+from ddb.client.aio.locks.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio.queues.queues import Counter, Queue, Task
+from ddb.client.aio.replicated.replicated import Replicated
+from ddb.client.aio.sessions.sessions import Session
 from ddb.client.aio.transactions import Attempt, Attempts, Later, Pipeline
-from ddb.client.aio.view import View
+from ddb.client.aio.views.view import View
 from ddb.client.aio.watch import Watch
 from ddb.client.recipe_keys import Leader
 from ddb.client.replicated.user_class import Migration, command

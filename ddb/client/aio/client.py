@@ -14,14 +14,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar
 
-from ddb.client.aio.barriers import Barrier, DoubleBarrier
 from ddb.client.aio.core import Core
-from ddb.client.aio.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
-from ddb.client.aio.once import Once
-from ddb.client.aio.queues import Counter, Queue
-from ddb.client.aio.replicated import Replicated
+from ddb.client.aio.locks.barriers import Barrier, DoubleBarrier
+from ddb.client.aio.locks.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio.locks.once import Once
+from ddb.client.aio.queues.queues import Counter, Queue
+from ddb.client.aio.replicated.replicated import Replicated
 from ddb.client.aio.transactions import Attempt, Attempts, Pipeline
-from ddb.client.aio.view import View
+from ddb.client.aio.views.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import Consistency

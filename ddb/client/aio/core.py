@@ -14,10 +14,10 @@ from typing import Any, Final
 from ddb.client import exiting
 from ddb.client.aio.cleanup import finish_undos, try_undo
 from ddb.client.aio.leases import LeaseOwner
-from ddb.client.aio.numbering import OF_LEASES, Numbering, Request, end, is_write
-from ddb.client.aio.outage_monitor import OutageMonitor
-from ddb.client.aio.session_pool import SessionPool
-from ddb.client.aio.sessions import Session, current
+from ddb.client.aio.outages.outage_monitor import OutageMonitor
+from ddb.client.aio.sessions.numbering import OF_LEASES, Numbering, Request, end, is_write
+from ddb.client.aio.sessions.session_pool import SessionPool
+from ddb.client.aio.sessions.sessions import Session, current
 from ddb.client.aio.watch import Feed, Watch
 from ddb.client.generated import cleanup as blocking_cleanup
 from ddb.client.keywords import explains_keywords

@@ -312,7 +312,8 @@ class Lease:
         return Background(end, "ddb-lease-ends", cleans_up=True)
 
     def _before_revocation(self) -> Sequence[dict[str, Any]]:
-        """The requests to send just before the revocation. Only the lease of a claim has any (queue_claim.py)."""
+        """The requests to send just before the revocation. Only the lease of a claim has any
+        (queues/queue_claim.py)."""
         return ()
 
     def _release_later(self, before: Sequence[dict[str, Any]], record: Recording | None = None) -> None:

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
-from ddb.client.aio.numbering import is_write
-from ddb.client.aio.queues import Queue, enqueuing
+from ddb.client.aio.queues.queues import Queue, enqueuing
+from ddb.client.aio.sessions.numbering import is_write
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult

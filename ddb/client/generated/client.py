@@ -17,14 +17,14 @@ from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar
 
-from ddb.client.generated.barriers import Barrier, DoubleBarrier
 from ddb.client.generated.core import Core
-from ddb.client.generated.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
-from ddb.client.generated.once import Once
-from ddb.client.generated.queues import Counter, Queue
-from ddb.client.generated.replicated import Replicated
+from ddb.client.generated.locks.barriers import Barrier, DoubleBarrier
+from ddb.client.generated.locks.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.generated.locks.once import Once
+from ddb.client.generated.queues.queues import Counter, Queue
+from ddb.client.generated.replicated.replicated import Replicated
 from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
-from ddb.client.generated.view import View
+from ddb.client.generated.views.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import Consistency

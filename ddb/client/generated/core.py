@@ -17,10 +17,10 @@ from typing import Any, Final
 from ddb.client import exiting
 from ddb.client.generated.cleanup import finish_undos, try_undo
 from ddb.client.generated.leases import LeaseOwner
-from ddb.client.generated.numbering import OF_LEASES, Numbering, Request, end, is_write
-from ddb.client.generated.outage_monitor import OutageMonitor
-from ddb.client.generated.session_pool import SessionPool
-from ddb.client.generated.sessions import Session, current
+from ddb.client.generated.outages.outage_monitor import OutageMonitor
+from ddb.client.generated.sessions.numbering import OF_LEASES, Numbering, Request, end, is_write
+from ddb.client.generated.sessions.session_pool import SessionPool
+from ddb.client.generated.sessions.sessions import Session, current
 from ddb.client.generated.watch import Feed, Watch
 from ddb.client.generated import cleanup as blocking_cleanup
 from ddb.client.keywords import explains_keywords

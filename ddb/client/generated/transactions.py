@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
-from ddb.client.generated.numbering import is_write
-from ddb.client.generated.queues import Queue, enqueuing
+from ddb.client.generated.queues.queues import Queue, enqueuing
+from ddb.client.generated.sessions.numbering import is_write
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult

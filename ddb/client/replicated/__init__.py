@@ -1,4 +1,4 @@
-"""The parts of a replicated object that do no I/O. client/aio/replicated.py has the rest.
+"""The parts of a replicated object that do no I/O. aio/replicated/replicated.py has the rest.
 
 Begin with user_class.py, which makes a state machine of a program's own class. local_copy.py applies the calls to it.
 typed_json.py stores Python's types as JSON, and isolation.py keeps clocks and random numbers out of commands.

@@ -3,9 +3,9 @@
 Calls note when a majority last served them, and how each node has failed since. So a call that had no time to ask every
 node can still report the real cause (final_error.py).
 
-With `fail_fast`, the record is also a *circuit breaker*: aio/outage_monitor.py declares an outage, and calls then fail
-without waiting. That verdict expires unless the monitor renews it, so a monitor that has stopped, as after a fork,
-can't block a client forever.
+With `fail_fast`, the record is also a *circuit breaker*: aio/outages/outage_monitor.py declares an outage, and calls
+then fail without waiting. That verdict expires unless the monitor renews it, so a monitor that has stopped, as after a
+fork, can't block a client forever.
 
 Nothing here does I/O or reads a clock.
 """

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ddb.client import periods
 from ddb.client.generated.client import Client
-from ddb.client.generated.once import Once, read_state, read_time
+from ddb.client.generated.locks.once import Once, read_state, read_time
 from ddb.client.recipe_keys import RECORD
 from ddb.errors import BadRequest
 from ddb.tools.admin.recipes import ask, prefixes

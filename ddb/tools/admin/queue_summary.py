@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from ddb.client.generated.client import Client
-from ddb.client.generated.queues import Queue
+from ddb.client.generated.queues.queues import Queue
 from ddb.errors import BadRequest, Overloaded
 from ddb.protocol.queue_keys import (
     CLAIM,

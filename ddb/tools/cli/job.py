@@ -24,8 +24,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-from ddb.client.generated.locks import Lock
-from ddb.client.generated.queues import Task
+from ddb.client.generated.locks.locks import Lock
+from ddb.client.generated.queues.queues import Task
 from ddb.client.job_endings import ENDING
 from ddb.errors import DdbError
 from ddb.process import own_code

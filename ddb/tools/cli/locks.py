@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeVar
 
 from ddb.client.generated.client import Client
-from ddb.client.generated.locks import Election, Lock
+from ddb.client.generated.locks.locks import Election, Lock
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
 from ddb.protocol.commands import TTL_MS_MAX

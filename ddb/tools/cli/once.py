@@ -1,6 +1,6 @@
 """The command once: it runs a job once in each period, shows the job's last runs, or lists all jobs.
 
-ddb/client/aio/once.py decides who runs the job, and job.py runs COMMAND, as for `ddb lock`.
+ddb/client/aio/locks/once.py decides who runs the job, and job.py runs COMMAND, as for `ddb lock`.
 
 Invariants:
 - A caller that does not run COMMAND prints nothing except at a terminal, because cron mails all output.
@@ -17,7 +17,7 @@ from typing import Final
 
 from ddb.client import periods
 from ddb.client.generated.client import Client
-from ddb.client.generated.once import Once, State, read_state, read_time
+from ddb.client.generated.locks.once import Once, State, read_state, read_time
 from ddb.client.job_endings import ENDING
 from ddb.client.recipe_keys import prefix_of
 from ddb.errors import LockLost

@@ -23,7 +23,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from ddb.client.generated.queues import Task
+from ddb.client.generated.queues.queues import Task
 from ddb.client.job_endings import ENDING
 from ddb.client.values import to_wire
 from ddb.protocol.commands import TRACEBACK_BYTES_MAX

@@ -17,9 +17,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from ddb.client.generated.client import Client
-from ddb.client.generated.queue_claim import Claim
-from ddb.client.generated.queue_worker import BACKOFF_S, Worker
-from ddb.client.generated.queues import Task, unwrapped
+from ddb.client.generated.queues.queue_claim import Claim
+from ddb.client.generated.queues.queue_worker import BACKOFF_S, Worker
+from ddb.client.generated.queues.queues import Task, unwrapped
 from ddb.client.job_endings import Failure
 from ddb.client.runtime.runner import CutShort
 from ddb.errors import BadRequest, LockLost

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from ddb.client.generated.client import Client
-from ddb.client.generated.queues import Queue
+from ddb.client.generated.queues.queues import Queue
 from ddb.client.values import from_wire
 from ddb.errors import DdbError
 from ddb.protocol.commands import WHOLE_MAX

@@ -53,7 +53,7 @@ for thread in threads:
 assert db["count"] == 3 and not lock.held and not lock.holders()
 
 # They wait for one another at the sessions of a client, too.
-ddb.client.generated.session_pool.SESSIONS_MAX = 2
+ddb.client.generated.sessions.session_pool.SESSIONS_MAX = 2
 with ddb.connect(address, timeout_s=60, exactly_once=True) as once:
     threads = [green.spawn(once.txn, (), {"op": "incr", "key": "once"}) for _ in range(8)]
     assert all(map(result_of, threads)) and once["once"] == 8

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 import pytest
 
 import ddb
-from ddb.client.generated import replicated, replicated_log
+from ddb.client.generated.replicated import replicated, replicated_log
 from ddb.client.replicated import local_copy
 from ddb.client.replicated.user_class import ReplicatedClass
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 import ddb
-from ddb.client.generated import replicated, replicated_follower, replicated_log
+from ddb.client.generated.replicated import replicated, replicated_follower, replicated_log
 from ddb.client.replicated import local_copy, user_class
 from ddb.client.replicated.local_copy import CALLS_MIN
 from ddb.security.credentials import Credentials, hash_token

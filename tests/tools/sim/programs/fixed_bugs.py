@@ -19,7 +19,7 @@ from tests.tools.sim.programs.queues import workers
 SEEDS = 1000
 TRANSPORT = "ddb.client.transport."
 CORE = "ddb.client.aio.core:Core."
-LOCKS = "ddb.client.aio.locks:"
+LOCKS = "ddb.client.aio.locks.locks:"
 
 
 class FixedBug(NamedTuple):
@@ -80,7 +80,7 @@ FIXED_BUGS = dict(
         _fixed(
             "sessions-one-by-one", 301, program.SUCCEEDS,
             "a long pipeline opens each session in a round trip of its own",
-            "ddb.client.aio.session_pool:SessionPool._open", "more = [OPEN] * (", "more = [] * (",
+            "ddb.client.aio.sessions.session_pool:SessionPool._open", "more = [OPEN] * (", "more = [] * (",
         ),
         _fixed(
             "fixed-limits", 230, program.SUCCEEDS,
@@ -119,7 +119,7 @@ FIXED_BUGS = dict(
         _fixed(
             "barrier-stays", 127, recipes.NOTHING_LEFT,
             "a barrier without `ttl_s` stays held if `hold` fails",
-            "ddb.client.aio.barriers:Barrier._hold_for_ever", "if is_sent and not is_held else", "if False else",
+            "ddb.client.aio.locks.barriers:Barrier._hold_for_ever", "if is_sent and not is_held else", "if False else",
         ),
         _fixed(
             "close-loses-item", 48, recipes.ONCE,
@@ -136,7 +136,7 @@ FIXED_BUGS = dict(
         _fixed(
             "lost-claim", 49, recipes.NOT_LOST,
             "a worker that has waited begins its block with a lease that is lost",
-            "ddb.client.aio.queue_attempt:Attempt._check", "if lease.lost:", "if False:",
+            "ddb.client.aio.queues.queue_attempt:Attempt._check", "if lease.lost:", "if False:",
         ),
         _fixed(
             "waiter-gives-up", 119, recipes.OUTLASTS,

@@ -14,7 +14,7 @@ import random
 from dataclasses import dataclass
 
 from ddb import aio
-from ddb.client.aio.once import Once
+from ddb.client.aio.locks.once import Once
 from ddb.client.periods import EARLY
 from ddb.client.recipe_keys import RECORD, is_numbered, prefix_of
 from ddb.tools.sim.host import WALL_MS
@@ -208,7 +208,7 @@ def _simulated(change: aio.Change) -> float:
     return (change.at_ms - WALL_MS) / 1000
 
 
-CALL = "ddb.client.aio.once:Once."
+CALL = "ddb.client.aio.locks.once:Once."
 PLANTED = [
     (
         mutant(

@@ -79,7 +79,7 @@ PLANTED = [
     (
         mutant(
             "only-brief-probes", "probes are timed by a round trip that has grown since",
-            "ddb.client.aio.outage_monitor:OutageMonitor._probe", "if not self._is_patient:", "if False:",
+            "ddb.client.aio.outages.outage_monitor:OutageMonitor._probe", "if not self._is_patient:", "if False:",
         ),
         ENDS, 2,
     ),

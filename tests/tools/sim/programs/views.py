@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 from ddb import aio
-from ddb.client.aio import view_follower
+from ddb.client.aio.views import view_follower
 from ddb.tools.verify import hostile_values
 from tests.mutants.planting import mutant
 from tests.tools.sim.programs.faults import Conditions, Scenario
@@ -129,8 +129,8 @@ class Views(Workload):
             me.require(values == final, NO_CHANGE_MISSED, f"{values!r:.300} for {final!r:.300}")
 
 
-FOLLOWER = "ddb.client.aio.view_follower:Follower."
-VIEW = "ddb.client.aio.view:View."
+FOLLOWER = "ddb.client.aio.views.view_follower:Follower."
+VIEW = "ddb.client.aio.views.view:View."
 PLANTED = [
     (
         mutant(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ddb import aio
-from ddb.client.aio.once import Once
+from ddb.client.aio.locks.once import Once
 from ddb.client.periods import EARLY
 from ddb.client.recipe_keys import RECORD, prefix_of
 from tests.tools.sim.programs.jobs import ONCE, ROUNDING_S

@@ -20,11 +20,11 @@ PLANTED = [
     ), queues.IN_LINE, 2),
     (mutant(
         "lock-deleted-unnoticed", "the holder of a lock renews its lease, and never looks for its key",
-        "ddb.client.aio.holds:Holdable._record_hold", "{hold.key: hold.token}", "{}",
+        "ddb.client.aio.locks.holds:Holdable._record_hold", "{hold.key: hold.token}", "{}",
     ), holds.LEARNS, 12),
     (mutant(
         "claim-deleted-unnoticed", "a worker renews its lease, and never looks for its claim",
-        "ddb.client.aio.queue_claim:ClaimLease.hold", "self._stands_for =", "_ =",
+        "ddb.client.aio.queues.queue_claim:ClaimLease.hold", "self._stands_for =", "_ =",
     ), holds.LEARNS, 3),
     (mutant(
         "undo-revives-item", "an undo takes the completion of an item for a deletion",

@@ -4,7 +4,7 @@ from tests.mutants.planting import mutant
 from tests.tools.sim.programs.queues import model, workload
 
 QUEUES = "ddb.state.queues:Queues."
-ATTEMPT = "ddb.client.aio.queue_attempt:Attempt."
+ATTEMPT = "ddb.client.aio.queues.queue_attempt:Attempt."
 
 PLANTED = [
     (mutant(

@@ -82,11 +82,11 @@ class Workers(FailingWork):
 PLANTED = [
     (mutant(
         "stop-costs-an-attempt", "a worker that stops fails the item that it has claimed ahead",
-        "ddb.client.aio.queue_attempt:Attempt._report", "self._release(claim)", "self._fail(claim, error)",
+        "ddb.client.aio.queues.queue_attempt:Attempt._report", "self._release(claim)", "self._fail(claim, error)",
     ), ENDINGS, 0),
     (mutant(
         "late-work-completes", "work that swallows its time limit completes its item",
-        "ddb.client.aio.queue_worker:Worker._work", "attempt.end_work(raised) or self._judge(raised, runner)",
+        "ddb.client.aio.queues.queue_worker:Worker._work", "attempt.end_work(raised) or self._judge(raised, runner)",
         "raised if attempt.end_work(raised) else self._judge(raised, runner)",
     ), ENDINGS, 0),
 ]  # fmt: skip

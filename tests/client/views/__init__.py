@@ -1,0 +1,1 @@
+"""Tests of ddb/client/aio/views/."""
