@@ -6,7 +6,7 @@ WORKDIR /srv
 COPY ddb ddb
 ENV PYTHONUNBUFFERED=1 PYTHONPATH=/srv PYTHONSAFEPATH=1
 # The user ddb can't write bytecode, and the base image has none. Without it, each command would compile its modules.
-RUN python -m compileall -q ddb && python -c "import ddb.node, ddb.registry, ddb.tools.cli.main, ddb.tools.cli.data"
+RUN python -m compileall -q ddb && python -c "import ddb.node, ddb.registry, ddb.tools.cli.main, ddb.tools.cli.keys.data"
 RUN useradd --system ddb && mkdir /data && chown ddb /data
 USER ddb
 VOLUME /data

@@ -18,7 +18,7 @@ SLOW_TO_IMPORT = {
     "asyncio", "concurrent", "datetime", "decimal", "difflib", "hashlib", "pathlib", "secrets", "shutil", "sqlite3", "ssl",
     "subprocess", "tempfile", "urllib", "uuid",
     "ddb.client.aio", "ddb.client.generated", "ddb.client.replicated", "ddb.client.results", "ddb.config",
-    "ddb.protocol.messages", "ddb.storage", "ddb.tools.admin", "ddb.tools.cli.undo",
+    "ddb.protocol.messages", "ddb.storage", "ddb.tools.admin", "ddb.tools.cli.keys.undo",
 }  # fmt: skip
 OWN_MODULES_MAX = 64
 

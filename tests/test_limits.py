@@ -31,8 +31,9 @@ from ddb.security import credentials, joining
 from ddb.service import deadlines, handlers
 from ddb.state import conditions, history, kv, leases, queues, sessions, users
 from ddb.storage import group_commit, sqlite_snapshot, sqlite_versions, versions
-from ddb.tools.cli import formats, undo
+from ddb.tools.cli import formats
 from ddb.tools.cli.import_export import export_data, import_source
+from ddb.tools.cli.keys import undo
 from ddb.tools.consul import api, layout, queries, server, verbs
 from ddb.tools.consul import sessions as consul_sessions
 from ddb.tools.local import local_cluster

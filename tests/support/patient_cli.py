@@ -17,8 +17,8 @@ from unittest import mock
 
 from ddb.client.transport import connecting, connections
 from ddb.client.transport.steps import LATE
-from ddb.tools.cli import cluster
 from ddb.tools.cli import main as cli
+from ddb.tools.cli.cluster import cluster
 from tests.support.timeouts import HANG_S
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from ddb.errors import DdbError
 from ddb.node import Node
-from ddb.tools.cli.backups import back_up
+from ddb.tools.cli.cluster.backups import back_up
 from ddb.tools.sim.disk import SimDisk
 from ddb.tools.sim.host import PORT, SimOperatingSystem
 from ddb.tools.sim.lease_invariants import _Lease

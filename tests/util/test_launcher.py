@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from ddb.tools.cli import shell_words
 from ddb.tools.cli.arguments import COMMANDS
+from ddb.tools.cli.shell import shell_words
 from ddb.util.launcher import MENTION, command_of, spelled_out
 from ddb.util.terminal import runnable
 from tests.support.processes import REPOSITORY

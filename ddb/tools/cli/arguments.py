@@ -198,23 +198,44 @@ class Command:
 
 
 GROUPS: Final = (
-    {"data": ("put", "get", "del", "scan", "count", "incr", "txn")},
-    {"changes": ("watch", "history", "diff"), "undo": ("undo",), "revert": ("revert",), "purge": ("purge",)},
-    {"locks": ("lock", "elect", "lease"), "holders": ("locks",), "once": ("once",), "queues": ("queue",)},
+    {"keys.data": ("put", "get", "del", "scan", "count", "incr", "txn")},
+    {
+        "keys.changes": ("watch", "history", "diff"),
+        "keys.undo": ("undo",),
+        "keys.revert": ("revert",),
+        "keys.purge": ("purge",),
+    },
+    {
+        "locks.locks": ("lock", "elect", "lease"),
+        "locks.holders": ("locks",),
+        "locks.once": ("once",),
+        "queues.queues": ("queue",),
+    },
     {
         "import_export.export_data": ("export",),
         "import_export.import_data": ("import",),
         "import_export.mirror": ("mirror",),
     },
     {"consul": ("consul",)},
-    {"backups": ("backup", "restore", "recover")},
+    {"cluster.backups": ("backup", "restore", "recover")},
     {
-        "cluster": ("up", "status", "members", "ping", "transfer", "promote", "remove", "upgrade", "snapshot", "log"),
-        "doctor": ("doctor",),
+        "cluster.cluster": (
+            "up",
+            "status",
+            "members",
+            "ping",
+            "transfer",
+            "promote",
+            "remove",
+            "upgrade",
+            "snapshot",
+            "log",
+        ),
+        "cluster.doctor": ("doctor",),
     },
-    {"invite": ("invite",), "users": ("user", "secure")},
-    {"benchmark": ("bench",), "testing": ("verify", "sim")},
-    {"shell": ("shell",), "completion": ("completion",)},
+    {"cluster.invite": ("invite",), "cluster.users": ("user", "secure")},
+    {"cluster.benchmark": ("bench",), "cluster.testing": ("verify", "sim")},
+    {"shell.shell": ("shell",), "shell.completion": ("completion",)},
 )
 """All commands, in the groups in which `ddb --help` lists them. Each group maps a module to the commands in it."""
 

@@ -19,7 +19,7 @@ from ddb.protocol.host_port import format_address
 from ddb.security.certificates import Key
 from ddb.security.joining import _parts
 from ddb.tools.admin.recovery import Recovery, restore
-from ddb.tools.cli.backups import back_up
+from ddb.tools.cli.cluster.backups import back_up
 from ddb.tools.sim.disk import SimDisk
 from ddb.tools.sim.invariants import Violation
 from tests.cluster.operators.healing import expect_healing

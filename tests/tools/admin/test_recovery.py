@@ -20,8 +20,8 @@ from ddb.errors import Compacted, DdbError, StartupError
 from ddb.storage import sqlite_snapshot
 from ddb.storage.data_directory import DataDirectory
 from ddb.tools.admin.recovery import Recovery, restore
-from ddb.tools.cli import backups
-from ddb.tools.cli.backups import back_up
+from ddb.tools.cli.cluster import backups
+from ddb.tools.cli.cluster.backups import back_up
 from ddb.tools.sim.disk import Crash, SimDisk
 from ddb.tools.sim.watchers import Changes
 from tests.support.restoring import FILE, Operator, saved, started

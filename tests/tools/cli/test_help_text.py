@@ -5,9 +5,10 @@ import shlex
 
 import pytest
 
-from ddb.tools.cli import help_text, shell
+from ddb.tools.cli import help_text
 from ddb.tools.cli.arguments import COMMANDS, find, parse
 from ddb.tools.cli.main import main
+from ddb.tools.cli.shell import shell
 
 ACTIONS = [f"{name} {action.name}" for name in COMMANDS for action in find(name).actions]
 

@@ -20,7 +20,8 @@ from typing import Any, cast
 import pytest
 
 from ddb.client.generated.client import Client, connect
-from ddb.tools.cli import changes, job
+from ddb.tools.cli.keys import changes
+from ddb.tools.cli.locks import job
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster, wait
 from tests.support.processes import DDB, Forked, ddb, environment, gone

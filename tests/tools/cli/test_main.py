@@ -772,7 +772,7 @@ def test_a_pipeline_timeout_names_the_option(run_here: Run, monkeypatch: pytest.
             errors.Overloaded("Busy."), [mock.Mock(error=None, request={"op": "get"})], 60
         )
 
-    monkeypatch.setattr("ddb.tools.cli.undo._read_plan", time_out)
+    monkeypatch.setattr("ddb.tools.cli.keys.undo._read_plan", time_out)
     said = run_here("undo", "7", "--timeout", "12").err
     assert "Increase --timeout (currently 12 s)." in said and "Busy." in said
     assert "timeout_s" not in said and "at a time" not in said
@@ -893,11 +893,11 @@ def test_a_command_loads_only_what_it_needs(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "found": True, **item("k", "v")}
     argv = [sys.executable, "-c", code, "--server", server.address, "get", "k", "--timeout", "60"]
     loaded = set(subprocess.run(argv, env=environment(), capture_output=True, text=True, timeout=30).stdout.split())
-    assert "ddb.tools.cli.data" in loaded
+    assert "ddb.tools.cli.keys.data" in loaded
     assert not loaded & {
         "asyncio",
         "ddb.tools.cli.import_export.mirror",
-        "ddb.tools.cli.undo",
+        "ddb.tools.cli.keys.undo",
         "sqlite3",
         "ddb.protocol.messages",
         "ddb.tools.verify",

@@ -21,7 +21,7 @@ import pytest
 from ddb import connect
 from ddb.errors import CorruptStore, Overloaded
 from ddb.storage import sqlite_snapshot
-from ddb.tools.cli import backups
+from ddb.tools.cli.cluster import backups
 from ddb.tools.cli.main import main
 from tests.support import processes
 from tests.support.alone import node_alone

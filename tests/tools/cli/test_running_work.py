@@ -5,7 +5,8 @@ import sys
 import pytest
 
 from ddb.errors import LockLost
-from ddb.tools.cli import arguments, holders
+from ddb.tools.cli import arguments
+from ddb.tools.cli.locks import holders
 from ddb.tools.cli.main import main
 
 SAID = "keeps running"

@@ -30,8 +30,8 @@ from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.protocol.commands import KEY_BYTES_MAX
 from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import END, QUIET, START, Argument, command, key_range, utf8
-from ddb.tools.cli.changes import ask_about_the_past, history_pages
 from ddb.tools.cli.console import OK, UsageError, complain, new_file
+from ddb.tools.cli.keys.changes import ask_about_the_past, history_pages
 from ddb.tools.cli.progress import Progress, Show, insist
 from ddb.util.plural import plural
 from ddb.util.terminal import escaped

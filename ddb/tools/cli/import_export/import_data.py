@@ -33,10 +33,10 @@ from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, on
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
+from ddb.tools.cli.keys.queue_items import copied_ttl, require_upgraded
+from ddb.tools.cli.keys.type_changes import TypeWarning
 from ddb.tools.cli.progress import Progress, Show, insist, weight
-from ddb.tools.cli.queue_items import copied_ttl, require_upgraded
 from ddb.tools.cli.streams import is_stream
-from ddb.tools.cli.type_changes import TypeWarning
 from ddb.util import text
 from ddb.util.plural import plural
 

@@ -18,7 +18,7 @@ from ddb.client.generated.client import Client
 from ddb.client.values import to_wire
 from ddb.errors import Forbidden
 from ddb.protocol.queue_keys import INFO, WITH_VALUE, ItemKey, counted_by, parse
-from ddb.tools.cli.leased_keys import all_leased
+from ddb.tools.cli.keys.leased_keys import all_leased
 from ddb.util.plural import plural
 
 Operation = dict[str, Any]

@@ -38,10 +38,10 @@ from ddb.protocol.commands import prefix_end
 from ddb.protocol.queue_keys import INFO, ITEM, LATER, parse
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import PREFIX, QUIET, UNREACHABLE_S, Argument, command, utf8
-from ddb.tools.cli.changes import history_pages
 from ddb.tools.cli.console import OK, UsageError, complain
+from ddb.tools.cli.keys.changes import history_pages
+from ddb.tools.cli.keys.queue_items import copied_ttl, require_upgraded
 from ddb.tools.cli.progress import Progress, Show, weight
-from ddb.tools.cli.queue_items import copied_ttl, require_upgraded
 from ddb.util.plural import plural
 
 POSITIONS: Final = "ddb.mirror/"

@@ -378,7 +378,7 @@ def test_an_export_under_load_is_a_consistent_snapshot(
     source: Client, target: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(export_data, "PAGE_ITEMS", 10)
-    monkeypatch.setattr("ddb.tools.cli.changes.PAGE_CHANGES", 3)
+    monkeypatch.setattr("ddb.tools.cli.keys.changes.PAGE_CHANGES", 3)
     for n in range(50):
         source.put(f"k{n:02}", n)
     pages = 0

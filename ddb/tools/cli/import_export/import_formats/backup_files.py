@@ -26,7 +26,7 @@ from ddb.storage.disk import Disk, read_file
 from ddb.tools.admin.other_files import BEGINNING_BYTES, what_else
 from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.import_formats.documents import Refused
-from ddb.tools.cli.queue_items import is_delayed
+from ddb.tools.cli.keys.queue_items import is_delayed
 from ddb.util.plural import plural
 
 

@@ -4,8 +4,8 @@ from tests.mutants.planting import mutant
 from tests.tools.sim.programs.mixed import holds, keys, queues
 
 PLAIN = "ddb.client.aio.plain_queue:"
-UNDO = "ddb.tools.cli.undo:"
-PLAN = "ddb.tools.cli.undo_plan:"
+UNDO = "ddb.tools.cli.keys.undo:"
+PLAN = "ddb.tools.cli.keys.undo_plan:"
 IN_USE = "ddb.tools.cli.import_export.keys_in_use:KeysInUse."
 TRUSTS_COUNTER = (PLAIN + "PlainQueue._reserve", "if last - count >= used:", "if True:")
 

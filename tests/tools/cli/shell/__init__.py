@@ -1,0 +1,1 @@
+"""Tests of ddb/tools/cli/shell/."""
