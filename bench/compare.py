@@ -87,7 +87,7 @@ def read_options() -> Options:
     add = parser.add_argument
     add("--only", default=",".join(PARTS), metavar="PART,…", help="(default %(default)s)")
     add("--databases", default=",".join(databases.NAMES), help="(default %(default)s)")
-    add("--against", type=Path, metavar="DIR", help="also measure this checkout, of 5.0.0 or later")
+    add("--against", type=Path, metavar="DIR", help="also measure this checkout, of 5.9.0 or later")
     add("--clients", type=numbers, default=[1, 64], metavar="N,…", help="(default 1,64)")
     add("--rounds", type=int, default=3, help="(default %(default)s)")
     add(

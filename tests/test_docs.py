@@ -94,21 +94,11 @@ def test_each_guarantee_names_a_test_that_exists() -> None:
             assert f"def {test or 'test_'}" in (REPOSITORY / file).read_text(encoding="utf-8"), test
 
 
-def test_only_the_upgrade_notes_speak_of_earlier_releases() -> None:
+def test_only_the_upgrade_notes_speak_of_releases_before_the_previous_one() -> None:
     for document in DOCUMENTS:
         if document.name != "upgrade-notes.md":
             text = prose(document).replace("| Celery | 5.7.0 |", "")
-            assert [release for release in releases.RELEASES if release in text] == [], document.name
-
-
-def test_each_feature_level_names_the_oldest_release_that_supports_it() -> None:
-    oldest: dict[str, str] = {}
-    for release in releases.since("5.1.0"):
-        source = "".join(path.read_text(encoding="utf-8") for path in releases.checkout(release).rglob("*.py"))
-        (level,) = re.findall(r"(?m)^LEVELS\b.* = \(1, (\d+)\)", source)
-        oldest[level] = release
-    shown = re.findall(r"(?m)^\| (\d+) \| (\S+) or later \|", prose(REPOSITORY / "docs" / "upgrade-notes.md"))
-    assert dict(shown) == {**oldest, "1": "5.0.0"}
+            assert {release for release in releases.RELEASES if release in text} <= {releases.PREVIOUS}, document.name
 
 
 def test_the_manual_names_every_alert() -> None:

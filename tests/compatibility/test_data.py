@@ -45,7 +45,7 @@ def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
             for change in today.get("changes", ()):
                 change.pop("user", None)
         # The time that a replaced value has left runs with the time of day, so it shrinks as these files grow older.
-        # It does not if 5.2.0 has checkpointed the value (docs/upgrade-notes.md).
+        # It does not if 5.2.0 has checkpointed the value.
         for change, then in zip(today.get("changes", ()), reply.get("changes", ()), strict=True):
             if ttl_s := (then.get("previous") or {}).get("ttl"):
                 age_s = max(time.time() - then["at"] / 1000, 0)
