@@ -11,7 +11,7 @@ from unittest.mock import Mock
 from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
-from ddb.cluster.moves import Moves
+from ddb.cluster.moves import Claim, Move, Moves
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.cluster.voters import MemberHealth, Timeouts
 from ddb.config import NodeSettings
@@ -70,7 +70,8 @@ class Node:
         saved = SavedNetwork(HOME, self.disk)
         moves = Moves(identity, raft, self.peers, saved, NodeSettings(HOME), dict, Mock(), Mock())
         moves._ask = Mock()
-        moves.introduction = lambda *_: {}  # as before 5.8.0; tests/cluster/test_moves.py covers the rest
+        moves.introduction = lambda *_: {}
+        moves.judge = self._judge
         self.incarnations = Incarnations(
             identity,
             self.state,
@@ -84,6 +85,11 @@ class Node:
             self.now,
         )
         self.incarnations.start()
+
+    def _judge(self, claim: Claim) -> Move:
+        """Refuse only a second process at another address. tests/cluster/test_moves.py covers the real rules."""
+        other = self.connected.get(claim.id)
+        return Move.COPY if other and other.address != claim.address else Move.ADMIT
 
     def now(self) -> float:
         return self.time

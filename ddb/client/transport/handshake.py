@@ -119,14 +119,18 @@ class Handshake:
             self.has_heartbeats = True
             self._pong = reply if "cluster" in reply else None
             self._cluster.introduce(self._address, reply)
-        if type(reply.get("clock")) is int:
-            self._clock_ms = reply["clock"]
-            self._read_at = now
+        self.read_clock(reply, now)
         if (availability := self._cluster.availability).needs_survey:
             if reply["leaderless"] < failover_s(self._cluster):
                 availability.needs_survey = False
             else:
                 availability.note_failure(self._address, NoLeader(f"{self._address} has no leader."), now)
+
+    def read_clock(self, pong: dict[str, Any], now: float) -> None:
+        """Note the node's clock from its reply to `ping`, which has arrived at `now`."""
+        if type(pong.get("clock")) is int:
+            self._clock_ms = pong["clock"]
+            self._read_at = now
 
     def _read_status(self, reply: Any, is_ok: bool) -> object:
         """Check the reply to `status`. Returns the cluster's id, or the node's own id if it has not joined a cluster

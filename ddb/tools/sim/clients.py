@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from ddb import strict_json, wire
 from ddb.client.transport.failover import Call
-from ddb.client.transport.handshake import PING, Handshake
+from ddb.client.transport.handshake import Handshake
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Exchange, Failed, Sleep, Steps
 from ddb.errors import DdbError, OutcomeUnknown, Timeout
@@ -124,7 +124,7 @@ class _Link:
         if self._pinged_at is None:
             self._deliver(payload)
         else:
-            self._handshake.learn([PING], [payload], self._pinged_at, self._loop.now())
+            self._handshake.read_clock(strict_json.decode(payload), self._loop.now())
             self._pinged_at = None
             self._send()
 
