@@ -295,3 +295,18 @@ def test_a_new_leader_tracks_which_followers_have_not_replied_yet(election: str)
     net.elect("n1")
     assert net["n1"].progress["n2"].has_answered
     assert not net["n1"].progress["n3"].has_answered
+
+
+# --- beyond the paper: feature levels --------------------------------------------------------------------------------
+
+
+def test_a_leaders_first_entry_raises_an_older_level_and_a_dead_voter_does_not_hold_it_up(election: str) -> None:
+    net = Net(3, election)
+    net.crash("n3")
+    net["n1"]._level_min = net["n2"]._level_min = 5
+    net.elect("n1")
+    net.run(0.2)
+    assert (net["n2"].config.level, net["n2"].commit, net["n2"].config.voters) == (5, 1, net.first_config.voters)
+    net.start("n3")
+    net.run(0.5)
+    assert net["n3"].config.level == 5

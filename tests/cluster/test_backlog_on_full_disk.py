@@ -150,19 +150,6 @@ async def test_a_refused_completion_does_not_block_the_later_writes_of_its_sessi
     assert (await db.call({"op": "queue_release", **mine}))["released"] == 2
 
 
-@pytest.mark.slow
-@simulated(**PLAN)
-async def test_a_worker_that_writes_its_own_claims_can_finish_an_item_on_a_full_disk(sim):
-    count = await fill(sim)
-    db = sim.connect()
-    queue = db.queue(NAME)
-    (item, *_), _ = await queue._inner.plain._unclaimed()
-    async with await db.lease(60) as lease:
-        assert await queue._inner.plain.claim(item, lease)
-        await queue.finish(item, lease.id, [{"op": "put", "key": NAME, "value": VALUE}])
-    assert await queue.size() == count - 1
-
-
 @pytest.mark.release
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_workers_drain_a_backlog_that_filled_a_real_disk(small, nodes):

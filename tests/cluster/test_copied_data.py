@@ -15,6 +15,7 @@ from ddb.errors import BadRequest, Fatal, Superseded
 from ddb.protocol.messages import Configuration, Member
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
 from ddb.tools.sim.disk import Crash, SimDisk
+from tests.support import releases
 from tests.support.copies import TRANSIENT, bring_back
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.incarnations import HOME, IDS, Node, restored
@@ -431,9 +432,10 @@ def test_a_single_node_whose_host_froze_restarts_elsewhere_and_stays_registered(
 
 
 @pytest.mark.slow
-def test_a_clone_cannot_register_while_its_original_restarts(tmp_path: Path) -> None:
+def test_a_clone_running_an_older_release_cannot_register_while_its_original_restarts(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, registry_flags=["--ttl", "6"]) as cluster:
         original, clone = cluster.nodes[0], clone_of(cluster)
+        releases.install("5.4.0", clone)
         clone.start()
         wait(lambda: "copies of one data directory" in clone.log)
         original.term()

@@ -6,6 +6,7 @@ import pytest
 
 from ddb.cluster import incarnations
 from ddb.cluster.incarnations import ALONE_S, COPY_REMEMBERED_S
+from ddb.cluster.moves import Move
 from ddb.cluster.removals import REFUSED_TIMEOUT_S
 from ddb.errors import Fatal, Removed, ShuttingDown, Superseded
 from ddb.net.addresses import Ends
@@ -62,6 +63,7 @@ def test_a_node_without_starts_is_accepted_but_not_recorded():
     judge = Node("b")
     judge.incarnations.check({"id": "a", "name": "a", "address": "a:1"})
     assert judge.meets(Node("a"), starts=[]) is None and judge.data.identity.seen == {}
+    judge.loses(Node("a"))
     assert judge.meets(Node("a"), ELSEWHERE, starts=[]) is None
 
 
@@ -111,8 +113,8 @@ def test_a_process_with_an_automatic_address_waits_for_its_old_connection(fields
 def test_a_leader_tells_an_older_copy_to_rejoin_only_if_it_can_get_an_address_of_its_own(address, fields, expected):
     judge, copy = beside_a_copy(is_older=True)
     judge.leads = True
-    judge.incarnations._moves._answers["a"] = "the original", judge.time
-    refusal = judge.meets(copy, address, released_by=[], **fields)
+    judge.incarnations._moves.judge = lambda claim: Move.COPY
+    refusal = judge.meets(copy, address, **fields)
     assert refusal["error"] == expected
     assert ("now connecting from" in refusal["message"]) == (expected == "identity_in_use")
 

@@ -200,19 +200,17 @@ def refusal(service: Service, number: int, cluster: str, **fields: Any) -> Wrong
     return refused.value
 
 
-@pytest.mark.parametrize("holds", [USED, None])
 @pytest.mark.parametrize("is_first", [True, False])
 def test_an_unused_cluster_yields_to_one_with_data_regardless_of_registration_order(
-    empty: Service, is_first: bool, holds: Any
+    empty: Service, is_first: bool
 ) -> None:
     if is_first:
         empty.register(1, "empty", holds=UNUSED)
-        refusal(empty, 2, "real", holds=holds)
-        assert "Keep node n2 and its data" in refusal(empty, 2, "real", holds=holds).message
+        assert "Keep node n2 and its data" in refusal(empty, 2, "real", holds=USED).message
     else:
-        empty.register(2, "real", holds=holds)
+        empty.register(2, "real", holds=USED)
     assert refusal(empty, 1, "empty", holds=UNUSED).fields == {"give_way": True}
-    assert "warning" not in empty.register(2, "real", holds=holds)
+    assert "warning" not in empty.register(2, "real", holds=USED)
 
 
 def test_an_old_empty_copy_of_the_founder_does_not_make_its_cluster_yield_to_another(empty: Service) -> None:

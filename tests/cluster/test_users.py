@@ -384,3 +384,11 @@ def test_write_permission_on_queue_items_is_enough_to_import_them(cluster: Clust
         file.write_text(json.dumps({"key": f"ddb/queue/{name}/item/64{1:014x}", "value": '"🌊"'}) + "\n")
         assert processes.ddb(cluster.addresses, "import", str(file), DDB_CREDENTIALS=str(path)).returncode == code
     assert cluster.client().queue("imported").get(wait_s=0) == '"🌊"'
+
+
+@pytest.mark.slow
+def test_a_queue_refuses_a_user_with_rights_to_only_some_of_its_keys(cluster: Cluster, tmp_path: Path) -> None:
+    path = user(cluster, tmp_path, "partial", "ddb/queue/partial/item/:rw")
+    with ddb.connect(cluster.addresses, credentials=path) as db, pytest.raises(ddb.errors.Forbidden, match="partial"):
+        db.queue("partial").put("🌊")
+    assert cluster.client().queue("partial").size() == 0
