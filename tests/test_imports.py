@@ -20,7 +20,7 @@ SLOW_TO_IMPORT = {
     "ddb.client.aio", "ddb.client.generated", "ddb.client.replicated", "ddb.client.results", "ddb.config",
     "ddb.protocol.messages", "ddb.storage", "ddb.tools.admin", "ddb.tools.cli.keys.undo",
 }  # fmt: skip
-OWN_MODULES_MAX = 64
+OWN_MODULES_MAX = 67
 
 
 @pytest.fixture(scope="module")

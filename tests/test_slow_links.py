@@ -4,13 +4,11 @@ clock."""
 from __future__ import annotations
 
 from typing import Any
-from unittest import mock
 
 import pytest
 
 from ddb.config import Bounds, CheckpointPolicy
 from ddb.net.outbound import IDLE_S
-from ddb.net.peers import Peers
 from ddb.protocol.messages import InstallSnapshot
 from ddb.tools.sim.host import SimWriter
 from ddb.tools.sim.network import Connection
@@ -142,19 +140,6 @@ def test_a_broken_urgent_connection_is_noticed_by_both_peers_and_reopened() -> N
     sim.cluster.hosts[a].post(broken.end, "Connection reset by peer")
     sim.wait(lambda: urgent(sim, a, b) not in (None, broken))
     assert set(lost) == {a, b}
-
-
-def test_a_peer_with_the_old_handshake_gets_all_messages_on_one_connection() -> None:
-    accept = Peers.accept
-
-    def as_before_5_2(peers: Peers, channel: Any, contact: Any, introduction: dict[str, Any]) -> None:
-        assert "urgent" not in introduction and introduction.pop("welcome")
-        accept(peers, channel, contact, introduction)
-
-    with mock.patch.object(Peers, "accept", as_before_5_2):
-        sim = settled()
-        assert sim.put(sim.followers[0])["ok"]
-        assert not any(urgent(sim, *link) for link in sim.links)
 
 
 @pytest.mark.slow

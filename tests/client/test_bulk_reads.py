@@ -66,12 +66,9 @@ def test_bytes_values_are_decoded_however_the_writer_escaped_the_b64_marker(
 
 
 @pytest.mark.parametrize("mark", ESCAPED_MARKS)
-@pytest.mark.parametrize("rows", [b'"keys":["k"],"values":[%b]', b'"items":[{"key":"k","value":%b}]'])
-def test_bytes_values_are_decoded_however_the_node_escaped_the_b64_marker(
-    server: FakeServer, mark: bytes, rows: bytes
-) -> None:
+def test_bytes_values_are_decoded_however_the_node_escaped_the_b64_marker(server: FakeServer, mark: bytes) -> None:
     value = b'{"in":[{"%b":"/w=="}]}' % mark
-    page = wire.frame(b'{"ok":true,%b,"more":false,"rev":7}' % (rows % value))
+    page = wire.frame(b'{"ok":true,"keys":["k"],"values":[%b],"more":false,"rev":7}' % value)
     changes = frames(WATCH_HEAD) + wire.frame(b'{"event":"put","key":"k","value":%b,"rev":8}' % value)
     server.answer = lambda request: changes if request["op"] == "watch" else page
     with client_of(server) as db, db.watch("k") as watch:

@@ -37,7 +37,7 @@ def test_another_cluster_needs_the_addresses_of_most_members(members, given, lis
 
 @pytest.mark.parametrize(
     ("ancestors", "is_continued"),
-    [(["second"], True), (["second", "third"], True), (["first"], True), ([], True), (["staging"], False)],
+    [(["second"], True), (["second", "third"], True), (["first"], True), ([], False), (["staging"], False)],
 )
 def test_a_restored_cluster_must_descend_from_one_that_the_client_has_used(ancestors, is_continued):
     known = KnownCluster()

@@ -77,7 +77,7 @@ def test_semaphore_and_double_barrier_counts_must_be_positive_integers(db: Any, 
 
 def test_a_positional_ttl_is_rejected_rather_than_used_as_a_locks_holder_limit(client: Client) -> None:
     assert ddb.Lock(client, "l", ttl_s=5).limit == 1
-    with pytest.raises(errors.BadRequest, match="one holder, not 5"):
+    with pytest.raises(TypeError, match="positional"):
         ddb.Lock(client, "l", 5)
 
 

@@ -93,7 +93,6 @@ async def work() -> None:
         booked: bool = await db.replicated("seats", Seats).call(Seats.book, "1A", "Bob")
         failed: list[aio.FailedItem] = await db.queue("mail", backoff_s=1).failed()
         lease = await db.lease(3)
-        lease.close()
         await lease.close()
         await asyncio.create_task(watch.close())
         await lease.revoke()
@@ -135,7 +134,7 @@ def said(tmp_path_factory: pytest.TempPathFactory) -> str:
     command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--cache-dir", BYTECODE.with_name("mypy")]
     env = environment(MYPYPATH=str(REPOSITORY))
     done = subprocess.run([*command, *programs], cwd=directory, env=env, capture_output=True, text=True, check=False)
-    assert "in 1 file (checked 3 source files)" in done.stdout, done.stdout + done.stderr
+    assert "in 1 file (checked 2 source files)" in done.stdout, done.stdout + done.stderr
     return done.stdout
 
 
@@ -146,10 +145,6 @@ def test_a_program_that_uses_the_client_is_strictly_typed(said: str) -> None:
 
 def test_mypy_reports_misuse_of_the_client(said: str) -> None:
     assert len(re.findall(r"^misuse\.py:\d+: error:", said, re.MULTILINE)) >= len(MISTAKES)
-
-
-def test_the_legacy_import_path_of_the_client_keeps_its_type_annotations(said: str) -> None:
-    assert "earlier_path.py" not in said
 
 
 def test_the_package_says_that_it_is_typed() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -65,7 +64,6 @@ class Nodes:
         self.lasted_s = 0.0
         self.began_at = 0.0
         self.frozen_s = 0.0
-        self.have_heartbeats = False
         self.patience_s = patience_s
         self.from_rev = from_rev
         self.cluster = ClusterView(addresses or (A, B, C), discover=False)
@@ -80,7 +78,6 @@ class Nodes:
 
             def __init__(self, messages: list[Message | bytes | Failed]) -> None:
                 self.messages = messages
-                self.handshake = SimpleNamespace(has_heartbeats=nodes.have_heartbeats)
 
             @staticmethod
             async def open(cluster: object, address: str, payload: bytes, patience_s: float) -> Stream:
@@ -198,20 +195,12 @@ def test_a_watch_interrupted_mid_revision_resumes_without_losing_or_repeating_ev
     assert [event.key for event in broken.run(2)] == ["k0", "k1"] and broken.requests[1][1]["from"] == 2
 
 
-def test_a_watch_abandons_a_silent_node_after_the_silence_timeout() -> None:
-    log = Log([1])
-    nodes = Nodes(lambda a, r: [head(1), None] if len(nodes.requests) == 1 else [head(1), *log.messages])
-    nodes.run(1)
-    assert aio_watch.SILENCE_S < nodes.lasted_s < aio_watch.SILENCE_S + 1
-
-
 @pytest.mark.parametrize(("addresses", "bounds_s"), [((A, B), (1.5, 2.0)), ((A,), (8.0, 9.0))])
 def test_a_watch_fails_over_within_two_seconds_of_heartbeats_stopping_if_another_node_exists(
     addresses: tuple[str, ...], bounds_s: tuple[float, float]
 ) -> None:
     log = Log([1])
     nodes = Nodes(lambda a, r: [head(1), None] if len(nodes.requests) == 1 else [head(1), *log.messages], *addresses)
-    nodes.have_heartbeats = True
     nodes.run(1)
     assert bounds_s[0] < nodes.lasted_s < bounds_s[1]
 

@@ -27,10 +27,11 @@ def hosts(tmp_path):
         yield hosts
 
 
-def run_alone(host, options="", writes=False, node=NODE):
-    program = host.start(f"{node} {options}").says("leader")
+def run_alone(host, options="", writes=False, release=None):
+    code = f"PYTHONPATH={releases.checkout(release)} " if release else ""
+    program = host.start(f"{code}{NODE} {options}").says("leader")
     if writes:
-        host.run(f"{LOCAL} put city Tromsø")
+        host.run(f"{code}{LOCAL} put city Tromsø")
     program.stop()
 
 
@@ -152,7 +153,7 @@ def test_a_node_with_an_unused_data_directory_can_create_a_secured_cluster(hosts
 )
 def test_a_join_code_does_not_expose_private_data(hosts, release, before, after):
     hosts[1].knows(h2="127.0.1.1")
-    run_alone(hosts[1], before, True, f"PYTHONPATH={releases.checkout(release)} {NODE}" if release else NODE)
+    run_alone(hosts[1], before, True, release)
     node = hosts[1].start(f"{JOINING} --host {after} --join {SOME_CODE}", at_terminal=False)
     assert node.says("reachable only from this host").exit_code() == 1
     assert SOME_CODE not in node.output

@@ -293,8 +293,9 @@ def old(tmp_path: Path) -> Iterator[NodeServer]:
     cluster.close()
 
 
-def start(node: NodeServer, release: str | None) -> None:
-    """Kill `node`, and start `release` in its place."""
+def start(node: NodeServer, release: str | None, keeps_level: bool = False) -> None:
+    """Kill `node`, and start `release` in its place. With `keeps_level`, no new entry changes the digest."""
+    node.tuned = {"ddb.engine.engine.LEVEL_MIN": 1} if keeps_level else None
     releases.install(release, node)
     node.restart()
     wait(lambda: node.ask(op="ready")["ok"], 30, f"{node} serves")
@@ -384,7 +385,7 @@ def test_migration_preserves_writes_that_exceed_current_limits(old: NodeServer) 
     digest = old.status()["digest"]
 
     for _ in ("migrates", "reads the new log"):
-        start(old, None)
+        start(old, None, keeps_level=True)
         assert old.status()["digest"] == digest
     assert answer(old, in_session) == reply
     assert ask_ok(old, op="get", key="scanned")["value"] == 1
@@ -404,17 +405,17 @@ def test_migration_reads_every_log_segment_and_fails_if_one_is_missing(old: Node
     with pytest.raises(StartupError, match=r"00000003\.log, byte 0: the segment starts after"):
         migrate(with_gap)
 
-    start(old, None)
+    start(old, None, keeps_level=True)
     assert old.status()["digest"] == digest
 
 
 @pytest.mark.slow
-def test_after_migration_4_0_0_can_open_the_old_files_and_5_0_0_the_new_ones(old: NodeServer) -> None:
+def test_after_migration_4_0_0_can_open_the_old_files_and_the_previous_release_the_new_ones(old: NodeServer) -> None:
     start(old, "4.0.0")
     ask_ok(old, op="put", key="city", value="Oslo")
     start(old, None)
     ask_ok(old, op="put", key="city", value="Rome")
-    start(old, "5.0.0")
+    start(old, releases.PREVIOUS)
     assert ask_ok(old, op="get", key="city")["value"] == "Rome"
     old.kill()
     releases.install("4.0.0", old)

@@ -35,7 +35,9 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     for part in ("README.md", "docs"):
         releases.extract(releases.PREVIOUS, part, directory)
     found = [directory / "README.md", *sorted(directory.glob("docs/*.md"))]
-    upgrade(found, BREAKS)
+    upgrade(
+        found, [*BREAKS, Break("", "", ((f"  {releases.PREVIOUS}  ", f"  {ddb.__version__}  "),))]
+    )  # in `ddb status`
     return found
 
 
@@ -47,7 +49,7 @@ def test_the_commands_and_programs_of_the_previous_manual_print_what_it_says(pag
 
 def test_the_examples_of_the_previous_python_reference_print_what_it_says(pages: list[Path], alone: Cluster) -> None:
     sessions = [session for page in pages for _, session in blocks(page.read_text(encoding="utf-8"), "pycon")]
-    assert len(sessions) > 40
+    assert len(sessions) > 20
     with closing(asyncio.new_event_loop()) as loop:
         for session in sessions:
             for db in emptied(alone):

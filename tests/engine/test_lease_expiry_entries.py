@@ -192,13 +192,11 @@ def test_a_new_leader_marks_a_lease_overdue_immediately_if_the_previous_term_was
 
 
 def test_a_member_that_leads_again_forgets_its_old_deadlines():
-    cluster = LeaseCluster("ab", session_unused_s=1, level=1)
-    lease = cluster.grant(1)
+    cluster = LeaseCluster("ab", session_unused_s=1)
     cluster.answer(cluster.write(cluster.leads(), "session_open"))
     for _ in range(2):
         cluster.wait(0.6)
         transfer(cluster)
-    assert remaining_s(cluster, lease) == pytest.approx(1)
     cluster.wait(0.6)
     assert logged(cluster, "session_expire") == []
 

@@ -129,7 +129,7 @@ REPLICATION: list[Mutant] = [
         "no no-op on election",
         "a new leader waits for a write to learn what is committed",
         RAFT + "_lead",
-        "self._append(codec.encode_batch(self.log.last_index + 1, self.term, 0, [b'[\"noop\"]'], [NOOP]))",
+        "self._append(first)",
         "pass",
         claim="test_raft_paper.py::test_a_new_leader_commits_with_an_entry_of_its_own",
     ),

@@ -26,7 +26,6 @@ RELEASED = {
     "LEASE_GRANT": "lease_grant",
     "LONG_REPLY": "where a session keeps",
     "LARGE_RANGES": "The ranges in these conditions have",
-    "MANY_RANGES": "more than 20 conditions on ranges",
     "OP_MUST_BE": "`op` must be",
     "REFUSED_BY_REGISTRY": "because this is the registry",
     "NO_SERVER": "No server answered: ",

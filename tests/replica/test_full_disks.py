@@ -22,12 +22,11 @@ NOW = 100.0
     [
         (["delete", NAME], FreeSpace.REMOVALS),
         (["txn", [], [PUT, COMPLETE], []], FreeSpace.REMOVALS),
-        (["txn", [], [PUT, ["delete", CLAIM_KEY]], [["get", NAME]]], FreeSpace.REMOVALS),
+        (["txn", [], [PUT, COMPLETE], [["get", NAME]]], FreeSpace.REMOVALS),
         (["once", 1, 1, ["lease_grant", 1000]], FreeSpace.WORKERS),
-        (["txn", [], [["put", CLAIM_KEY, 5]], []], FreeSpace.WORKERS),
+        (["txn", [], [["put", CLAIM_KEY, 5]], []], FreeSpace.EVERYTHING),
         (PUT, FreeSpace.EVERYTHING),
         (["txn", [], [["put", ITEM_KEY, 5]], []], FreeSpace.EVERYTHING),
-        (["txn", [], [["put", CLAIM_KEY, 5], PUT], []], FreeSpace.EVERYTHING),
         (["txn", [], [COMPLETE], [["get", NAME], PUT]], FreeSpace.EVERYTHING),
     ],
 )

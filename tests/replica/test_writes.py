@@ -9,7 +9,7 @@ from ddb import strict_json
 from ddb.config import Bounds, Timing
 from ddb.errors import BadRequest
 from ddb.protocol.commands import prepare
-from ddb.protocol.grammar import EXPIRY_LEVEL, LEVELS, LIMITS_LEVEL, OP, QUEUE_LEVEL
+from ddb.protocol.grammar import LEVELS, LIMITS_LEVEL, OP, QUEUE_LEVEL
 from ddb.protocol.messages import DiskFull, Forward, ForwardReply, FreeSpace
 from ddb.protocol.request_size import LONG_BYTES, ROW_BYTES, SMALL_ROWS
 from ddb.replica.full_disks import PATIENCE_S, SPENT_SHARE, WorkerBudget
@@ -251,11 +251,10 @@ def test_a_write_that_depends_on_the_feature_level_records_the_level_in_its_entr
     assert ops(Member("leader", level).send({**PUT, "if": [{"prefix": KEY, "count": 0}]})) == [[op]]
 
 
-@pytest.mark.parametrize(("request_", "level"), [(TTL_PUT, EXPIRY_LEVEL), (TAKE, QUEUE_LEVEL)])
-def test_a_write_is_refused_below_its_feature_level(request_, level):
-    assert Member("leader", level).send(request_)
-    old = Member("leader", level - 1)
-    asked = old.add(request_)
+def test_a_write_is_refused_below_its_feature_level():
+    assert Member("leader", QUEUE_LEVEL).send(TAKE)
+    old = Member("leader", QUEUE_LEVEL - 1)
+    asked = old.add(TAKE)
     assert ops(old.send(PUT, DELETE)) == [["put", "delete"]]
     assert outcomes(asked) == ["bad_request"]
 

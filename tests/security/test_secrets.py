@@ -81,7 +81,7 @@ def test_a_member_does_not_ask_another_member_to_renew_its_certificate(impostors
     member = impostors["member"]
     identity = mock.Mock(certificate=member, host="10.0.0.9")
     with mock.patch("ddb.cluster.renewal.inquire") as inquire:
-        Renewal(identity, *(mock.Mock() for _ in range(4))).tick(0.0)
+        Renewal(identity, *(mock.Mock() for _ in range(3))).tick(0.0)
     _, _, encrypt, *_ = inquire.call_args.args
     with (
         running(access=Access(member.accept)) as server,

@@ -173,15 +173,6 @@ def test_a_stable_leader_rarely_writes_lease_clock_entries_to_the_log() -> None:
     assert last_index(cluster) == before
 
 
-def test_feature_level_1_writes_no_lease_clock_entries_to_the_log() -> None:
-    cluster = LeaseCluster(level=1)
-    lease, before = cluster.grant(5), last_index(cluster)
-    cluster.wait(4)
-    transfer(cluster)
-    cluster.wait(4)
-    assert cluster.kept_alive(lease)["ok"] and last_index(cluster) == before + 1
-
-
 def test_overdue_leases_are_in_the_records_until_they_are_renewed_or_end() -> None:
     db = MemoryMachine()
     stays, renewed, revoked = (db.ask("lease_grant", ttl=5)["lease"] for _ in range(3))

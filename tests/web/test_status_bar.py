@@ -49,7 +49,7 @@ def feed(page, names, changes):
         status = {"role": role, "term": 1, "leader": {"name": names[-1]}, "leader_age": 1e6, "log": log}
         status["members"] = stalled
         member = {"name": name, "id": name, "address": "10.0.0.1:8050", "voter": True, "answers": change is not DOWN}
-        listed.append({**member, "status": status | change})
+        listed.append({**member, "status": status | change, "log": {"entries": [], **(status | change)["log"]}})
     page.run(f"feed([{{ event: 'state', node: '', at: Date.now() + 1000, members: {json.dumps(listed)} }}])")
 
 

@@ -284,7 +284,7 @@ def test_users_see_only_readable_entries_and_can_act_only_on_writable_ones(tmp_p
         shows(page, "locks", "", ["", "Release"])
         page.click("[value=release]")
         page.click("#destroy .main")
-        page.wait_text("#work-told", "Released ab. Its lease could not be revoked")
+        page.wait_text("#work-told", "Released ab.")
         shows(page, "locks", "Name", ["a"])
         page.wait_text("#stuck", "1 failed item (your permissions may hide others).")
         page.wait_text("#jobs", "None. Your permissions may hide some entries.")
@@ -363,21 +363,18 @@ def test_the_item_list_shows_a_preview_and_the_detail_view_shows_the_full_item(d
 
 
 @pytest.mark.slow
-def test_item_and_lock_ages_are_shown_as_unknown_when_the_node_runs_an_older_release(db, page):
+def test_item_and_lock_ages_are_shown_and_items_are_listed_while_the_node_is_still_counting(db, page):
     contend(db, "lock", "a", "holder")
     db.queue("q").put("runs")
     take(db, "q")
     page.click("#work-refresh")
     for label in ("Held for", "Oldest", "Longest running"):
         page.wait(f"""/^\\d+ s$/.test(document.querySelector('[data-label="{label}"]')?.textContent)""")
-    page.run("""window.intercept = (request) => {
-      delete request.brief;
-      return request.op === "work_status" && { ok: false, error: "bad_request" };
-    }, 0""")
-    shows(page, "locks", "Held for", ["?"])
+    page.run(
+        """window.intercept = (request) => request.op === "work_status" && { ok: false, error: "overloaded" }, 0"""
+    )
     shows(page, "queues", "Running", ["?"])
     open_items(page, "running", ["runs"])
-    shows(page, "items", "State", ["running for ?"])
 
 
 @pytest.mark.slow

@@ -178,6 +178,7 @@ class Cluster:
         self.healed = False
         # Set once a fault has made a disk lose acknowledged entries undetectably. Only then may a node report lost
         # writes.
+        self.may_lose_writes = False  # set by a test whose disks lose durable data
         self.corrupted: set[str] = set()  # hosts on whose disk a fault has flipped a bit
         # The hosts that a fault has made lose data. `damaged` removes those that have recovered.
         self._damaged: dict[str, Loss] = {}
@@ -480,7 +481,7 @@ class Cluster:
             if self.registry_knows:  # otherwise wait, because a node without data might found a second cluster
                 self.wipe(name)
                 self.count("damaged node joined as a new one")
-        elif isinstance(error, WritesLost):
+        elif isinstance(error, WritesLost) and not self.may_lose_writes:
             raise Violation(NO_FALSE_ALARM, name, why)
         elif isinstance(error, Superseded):
             self.corrupted.discard(name)

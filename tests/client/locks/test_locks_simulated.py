@@ -34,10 +34,8 @@ async def collect(iterator):
 
 
 @simulated()
-async def test_a_lock_rejects_both_a_holder_limit_and_a_value_that_is_a_pending_pipeline_call(sim):
+async def test_a_lock_rejects_a_value_that_is_a_pending_pipeline_call(sim):
     db = sim.connect()
-    with pytest.raises(errors.BadRequest, match="ttl_s"):
-        aio.Lock(db, NAME, 30)
     with pytest.raises(errors.BadRequest):
         db.lock(NAME, value=db.pipeline().get("k"))
 

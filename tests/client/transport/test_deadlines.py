@@ -9,7 +9,7 @@ import pytest
 
 from ddb import errors, strict_json
 from ddb.client.transport import abandoned_writes, failover, pipelines, timeouts
-from ddb.client.transport.deadlines import WINDOW_MIN_S, Expiry
+from ddb.client.transport.deadlines import WINDOW_MIN_S
 from ddb.client.transport.handshake import PING, READING_FRESH_S, Handshake
 from ddb.client.transport.servers import NO_HEARTBEAT_S, ClusterView
 from ddb.client.transport.steps import Exchange, Failed
@@ -30,7 +30,9 @@ class Dated(World):
     def perform(self, step):
         if isinstance(step, Exchange):
             handshake = Handshake(ClusterView([A]), A)
-            handshake.learn([PING], [strict_json.encode(ok(clock=int(1000 * self.now)))], self.now, self.now)
+            handshake.learn(
+                [PING], [strict_json.encode(ok(leaderless=0, clock=int(1000 * self.now)))], self.now, self.now
+            )
             step = step._replace(payloads=handshake.with_deadline(step.payloads, step.expiry, self.now))
             self.sent += [(self.now, json.loads(payload)) for payload in step.payloads]
         return super().perform(step)
@@ -168,17 +170,10 @@ def test_the_rest_of_a_pipeline_waits_until_a_write_of_unknown_outcome_has_expir
     assert world.sent[2][0] >= world.deadline_at(0)
 
 
-def test_a_node_of_an_earlier_release_gets_no_deadline():
-    handshake = Handshake(knowing(A), A)
-    handshake.learn([PING], [strict_json.encode(ok(heartbeats=True))], 0.0, 0.0)
-    assert handshake.with_deadline([b"{}"], Expiry(1.0, 5.0, 2, fields=b',"timeout_max":4'), 0.0) == [b"{}"]
-    assert handshake.questions(False, True, 1000.0) == []
-
-
 def test_the_server_clock_is_reread_when_the_reading_is_stale_or_a_write_arrives_late():
     cluster = knowing(A)
     handshake = Handshake(cluster, A)
-    handshake.learn([PING], [strict_json.encode(ok(clock=1))], 0.0, 0.3)
+    handshake.learn([PING], [strict_json.encode(ok(leaderless=0, clock=1))], 0.0, 0.3)
     assert cluster.round_trip_s(A) == 0.3
     assert handshake.questions(False, True, 1.0) == handshake.questions(False, False, 1000.0) == []
     assert handshake.questions(False, True, READING_FRESH_S + 1) == [PING]

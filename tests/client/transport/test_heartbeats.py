@@ -175,17 +175,14 @@ def test_pipelining_many_reads_does_not_delay_failover_from_a_silent_node() -> N
     assert attempts.next_attempt(A, calls).silence_s == timeouts.READ_ATTEMPT_S
 
 
-@pytest.mark.parametrize(
-    ("request_", "timeout_max_s"),
-    [(IN_SESSION, 4.5), ({"op": "session_open"}, 4.5), ({"op": "delete_range"}, None), (GET, None)],
-)
-def test_a_busy_leader_may_use_the_full_call_timeout_only_for_session_requests(
-    request_: dict[str, Any], timeout_max_s: float | None
-) -> None:
+@pytest.mark.parametrize("request_", [IN_SESSION, {"op": "session_open"}, {"op": "delete_range"}])
+def test_a_busy_leader_may_use_the_full_call_timeout_for_a_write_with_a_deadline(request_: dict[str, Any]) -> None:
     world = World(a=[ok()])
     world.call(knowing(A), request_)
-    sent = json.loads(world.exchanges[0].payloads[0])
-    assert (sent["timeout"], sent.get("timeout_max")) == (0.9, timeout_max_s)
+    (exchange,) = world.exchanges
+    sent = json.loads(exchange.payloads[0])
+    assert sent["timeout"] == 0.9 and "timeout_max" not in sent
+    assert exchange.expiry.fields == b',"timeout_max":4.5'
 
 
 def test_later_calls_avoid_every_address_of_a_silent_node_even_if_it_is_reported_as_leader() -> None:

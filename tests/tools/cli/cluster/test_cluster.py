@@ -41,8 +41,8 @@ def test_status_has_a_line_for_each_member_in_every_format(cluster: Cluster) -> 
     assert {member["role"] for member in lines[0]["members"]} == {"voter", "learner"}
     assert ddb(address, "status", "-o", "csv").stdout.endswith(f"n4,unreachable,,{cluster.nodes[3].address},,,\r\n")
     heading, first, *_ = ddb(address, "status", "-o", "table").stdout.splitlines()
-    assert heading.split() == ["NAME", "ROLE", "TERM", "ADDRESS", "LAST", "COMMIT", "APPLIED", "LAG"]
-    assert re.fullmatch(rf"n1 +\w+ +\d+ +{address}( +\d+){{4}}", first)
+    assert heading.split() == ["NAME", "ROLE", "TERM", "ADDRESS", "VERSION", "REVISION", "LAG"]
+    assert re.fullmatch(rf"n1 +\w+ +\d+ +{address} +[\d.]+( +\d+){{2}}", first)
 
 
 def test_members_are_listed_as_the_leader_sees_them(cluster: Cluster) -> None:

@@ -338,8 +338,9 @@ def test_a_progress_file_from_5_0_is_resumed_unless_that_release_misread_the_inp
 def test_only_json_lines_input_is_streamed_and_exempt_from_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(import_source, "WHOLE_BYTES_MAX", 1000)
     for line in (f"{CITY}\n", lines(kv(b"city", b"Oslo"))):
-        stream = io.BytesIO((line * 5000).encode("utf-16"))
-        assert next(Source(stream, "-").lines())[0] == {"key": "city", "value": "Oslo"}
+        stream = io.BufferedReader(io.BytesIO((line * 5000).encode("utf-16")))
+        source = Source(stream, "-")
+        assert next(source.lines())[0] == {"key": "city", "value": "Oslo"}
         assert stream.tell() < 100_000
     with pytest.raises(UsageError, match="must have lines like"):
         read("key,value\n" + "a,1\n" * 1000)

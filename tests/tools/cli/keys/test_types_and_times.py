@@ -69,8 +69,8 @@ def test_bulk_writes_check_less_once_the_time_budget_is_spent(monkeypatch):
 def test_json_like_text_is_quoted_in_tables_only_on_a_terminal(client, run):
     client.put("1", False)
     client.put("2", "false")
-    for argv in (["scan"], ["get", "1", "2"], ["history", "--from", str(client.get("1").rev)]):
-        assert re.search(r'1 +false .*\n.*2 +"false" ', run(*argv, "-o", "table", terminal=True).out)
+    for argv in (["scan"], ["get", "1", "2"]):
+        assert re.search(r'1 +false\b.*\n.*2 +"false"', run(*argv, "-o", "table", terminal=True).out)
         assert '"' not in run(*argv, "-o", "table").out
 
 
@@ -79,6 +79,6 @@ def test_only_a_terminal_shows_the_time_left(client, run):
     client.put("b", 2, ttl_s=2.99 * 86400)
     for argv in (["scan"], ["get", "a", "b"], ["scan", "-o", "table"], ["get", "a", "b", "-o", "table"]):
         *_, permanent, expiring = run(*argv, terminal=True).out.splitlines()
-        assert permanent.endswith("1") and expiring.endswith("  (expires in 2d 23h)")
+        assert permanent.endswith("1") and expiring.endswith("  (expires in 2d23h)")
         assert "expires" not in run(*argv).out
     assert formats.time_left({"ttl": 0.001}) == "(expires in 1s)"

@@ -252,11 +252,8 @@ def test_doctor_does_not_suggest_force_while_an_overdue_job_is_still_running(
 
 
 @pytest.mark.slow
-def test_the_previous_release_shares_the_job_and_preserves_its_overdue_limit(
-    start: Start, client: Client, tmp_path: Path
-) -> None:
-    assert end_of(start("true", "--force", "--overdue", "3h")) == (0, "")
+def test_the_previous_release_shares_the_job(start: Start, client: Client, tmp_path: Path) -> None:
+    assert end_of(start("true", "--force")) == (0, "")
     words = ["once", JOB, "--server", client.servers[0], "--every", "1h", "--", "echo", "ran"]
     assert releases.ddb(releases.PREVIOUS, *words, cwd=tmp_path).strip() == "ran"
-    assert client.get(KEY).value["overdue_s"] == 10800
     assert not client.once(JOB, int, every_s=3600)

@@ -3,21 +3,11 @@
 from tests.mutants.planting import mutant
 from tests.tools.sim.programs.mixed import holds, keys, queues
 
-PLAIN = "ddb.client.aio.plain_queue:"
 UNDO = "ddb.tools.cli.keys.undo:"
 PLAN = "ddb.tools.cli.keys.undo_plan:"
 IN_USE = "ddb.tools.cli.import_export.keys_in_use:KeysInUse."
-TRUSTS_COUNTER = (PLAIN + "PlainQueue._reserve", "if last - count >= used:", "if True:")
 
 PLANTED = [
-    (mutant(
-        "put-replaces-item", "a put trusts a counter that has gone back, and has no condition",
-        *TRUSTS_COUNTER, PLAIN + "creation", "txn(absent,", "txn((),",
-    ), queues.NOT_REPLACED, 44),
-    (mutant(
-        "put-jumps-queue", "a put takes the first free number of a counter that has gone back",
-        *TRUSTS_COUNTER,
-    ), queues.IN_LINE, 2),
     (mutant(
         "lock-deleted-unnoticed", "the holder of a lock renews its lease, and never looks for its key",
         "ddb.client.aio.locks.holds:Holdable._record_hold", "{hold.key: hold.token}", "{}",

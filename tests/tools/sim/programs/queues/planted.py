@@ -45,8 +45,8 @@ PLANTED = [
     ), model.ATTEMPTS, 0),
     (mutant(
         "enqueue-after-completion", "the last write of a block follows its completion in a request of its own",
-        ATTEMPT + "_complete", "[complete, *writes], ()) if writes else complete",
-        "writes[-1:], ()); await queue._once(requests.txn((), [complete, *writes[:-1]], ()), results.rev)",
+        ATTEMPT + "_complete", "queue.completion(claim.number, lease.id, writes)",
+        "requests.txn((), writes[-1:], ()); await self._db.call(queue.completion(claim.number, lease.id, writes[:-1]))",
     ), workload.ATOMIC, 0),
     (mutant(
         "dead-worker-called", "a node calls only one idle worker for an item, even if that one never comes",
