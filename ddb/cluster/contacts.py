@@ -112,8 +112,7 @@ class Contacts:
         """A sentence for each problem with the registry, or with the version of another node."""
         if self.discovery is not None and self.discovery.warning:
             yield self.discovery.warning
-        for why, _ in self._recently_too_old().values():
-            yield why
+        yield from self.too_old()
 
     # --- the registry -------------------------------------------------------------------------------------------
 
@@ -278,6 +277,10 @@ class Contacts:
     def unblock(self, id: str) -> None:
         """Allow connections to the node `id` again, because it has been upgraded."""
         self._too_old.pop(id, None)
+
+    def too_old(self) -> list[str]:
+        """A sentence for each running node that is refused as too old."""
+        return [why for why, _ in self._recently_too_old().values()]
 
     def _recently_too_old(self) -> dict[str, tuple[str, float]]:
         now = self._now()

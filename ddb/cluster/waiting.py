@@ -118,6 +118,8 @@ class Waiting:
                 "waits for a leader",
                 "If this persists, run `ddb status`: other nodes may be frozen, unreachable, or out of disk space.",
             )
+        if too_old := self._contacts.too_old():
+            return Wait("waits for the other members to be upgraded", too_old[0])
         if any(reply.get("move") for reply in self._peers.refusals().values()):
             return Wait("waits for the other members to accept its new address", self._join_problems.new_address())
         if refused := " ".join(self._incarnations.warnings()):

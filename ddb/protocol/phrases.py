@@ -18,8 +18,6 @@ TRY_AGAIN: Final = "; try again"  # a pipeline cuts the message here, because re
 # In errors from the state machine.
 NOT_AN_INTEGER: Final = "not an integer"
 LEASE_GRANT: Final = "lease_grant"
-LONG_REPLY: Final = "where a session keeps"
-LARGE_RANGES: Final = "The ranges in these conditions have"
 
 # In the registry's error for an operation that only nodes support.
 OP_MUST_BE: Final = "`op` must be"  # at the start

@@ -89,17 +89,19 @@ def test_a_client_refuses_an_older_node_and_writes_nothing(cluster: Callable[...
     one = cluster(1, start=False, registry=False)
     releases.install(release, *one.nodes)
     one.start()
-    sentence = f"it runs a release before 5.9.0; stop the older nodes and restart them with ddb {__version__}"
+    sentence = (
+        f"{one.addresses} runs a release before 5.9.0: stop all older nodes, then restart them with ddb {__version__}"
+    )
     with connect(one.addresses, timeout_s=3600) as db:  # it must not wait for that timeout
         for call in (lambda: db.put("k", 1, ttl_s=60), lambda: db.get("k")):
             with pytest.raises(Unreachable, match=sentence) as raised:
                 call()
             assert raised.value.definite
-    with connect(one.addresses, timeout_s=3) as db, pytest.raises(Unreachable, match=sentence):
+    with connect(one.addresses, timeout_s=3) as db, pytest.raises(Unreachable, match="it runs a release before 5.9.0"):
         db.watch("k")
     for words in (["put", "k", "v"], ["status"]):
         refused = ddb(one.addresses, *words)
-        assert refused.returncode == 5 and sentence in refused.stderr
+        assert (refused.returncode, refused.stderr) == (5, f"ddb: {sentence}.\n")
     assert one.leader().ask(op="count")["count"] == 0
 
 
@@ -148,6 +150,9 @@ def test_older_nodes_are_refused_until_they_are_upgraded_too(cluster: Callable[.
         replace(None, n1)
         refuses(n1, n3)
         assert "runs a release before 5.9.0" in ddb(n1.address, "doctor").stdout
+        refused = ddb(n1.address, "put", "k", "v", "--timeout", "1")
+        assert "runs a release before 5.9.0" in refused.stderr and "no majority" not in refused.stderr
+        wait(lambda: "for the other members to be upgraded" in n1.log)
         load.wait_for(5, time.monotonic(), 30)  # the old majority goes on
 
         n2.kill()

@@ -27,6 +27,7 @@ from ddb.errors import (
     Unreachable,
 )
 from ddb.protocol.phrases import NO_SERVER
+from ddb.util.version import TOO_OLD
 
 
 def final_error(call: CallState) -> DdbError:
@@ -48,6 +49,8 @@ def final_error(call: CallState) -> DdbError:
 
 def cause(failures: Sequence[DdbError], of_registry: Iterable[DdbError] = ()) -> DdbError:
     """Sum up the `failures` of the nodes. An error that a node has sent is preferred to a failure to connect."""
+    if failures and all(TOO_OLD in error.message for error in failures):
+        return Unreachable(f"{failures[0].message.rstrip('.')}.")
     reached = [error for error in failures if is_answer(error) or "silent" in error.fields]
     # Put "the write missed its deadline" last, because that error says least about the cause.
     reached.sort(key=lambda error: "resend" in error.fields)
@@ -86,9 +89,10 @@ def clearer(call: CallState, earlier: DdbError | None, latest: DdbError) -> DdbE
 def unreachable(address: str, failure: Failed) -> Unreachable:
     """Return the error for a request to `address` that got no reply, and is safe to retry."""
     what = "did not answer" if failure.connected else "can't be reached"
+    what = TOO_OLD if TOO_OLD in failure.reason else f"{what} ({failure.reason})"
     facts = {"silent": failure.sent, "late": failure.late, "untrusted": failure.untrusted}
     marks = {name: True for name, holds in facts.items() if holds}
-    return Unreachable(f"{address} {what} ({failure.reason})", **marks)
+    return Unreachable(f"{address} {what}", **marks)
 
 
 def trusts_nobody(call: CallState) -> bool:

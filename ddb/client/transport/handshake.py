@@ -24,7 +24,7 @@ from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
 from ddb.errors import NoLeader, Overloaded, Unauthorized
 from ddb.protocol.phrases import REFUSED_BY_REGISTRY
-from ddb.util.version import OLDEST_PEER, __version__
+from ddb.util.version import TOO_OLD
 
 PING: Final = strict_json.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = strict_json.encode({"op": "status"})  # every user may ask this
@@ -33,7 +33,6 @@ NOT_JOINED: Final = "it has not joined a cluster"
 UNRELATED: Final = "a node of a new cluster answers there; check its data directory"
 READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
-TOO_OLD: Final = f"it runs a release before {OLDEST_PEER}; stop the older nodes and restart them with ddb {__version__}"
 
 
 def _is_from_registry(reply: Any) -> bool:
@@ -114,7 +113,7 @@ class Handshake:
         if reply.get("ok") is not True or self._is_registry:
             return
         if "leaderless" not in reply:  # the reply names no release, but those before OLDEST_PEER lack this field
-            raise unconnected(TOO_OLD, untrusted=True)
+            raise unconnected(f"it {TOO_OLD}", untrusted=True)
         if reply.get("heartbeats") is True:
             self.has_heartbeats = True
             self._pong = reply if "cluster" in reply else None

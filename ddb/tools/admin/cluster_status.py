@@ -19,6 +19,7 @@ from ddb.tools.admin import links
 from ddb.util.plural import plural
 from ddb.util.table import Table
 from ddb.util.terminal import paint
+from ddb.util.version import TOO_OLD
 
 LAG_MAX_S: Final = 5.0  # a follower that lags more than this is no evidence that its leader works
 TIMEOUT_S: Final = 1.0
@@ -66,6 +67,11 @@ class View:
         """Whether the member is running, but refused our request because it can't check credentials without a
         leader."""
         return self.error is not None and "unchecked" in self.error.fields
+
+    @property
+    def is_too_old(self) -> bool:
+        """Whether the member is running, but with a release that this one refuses."""
+        return TOO_OLD in str(self.error)
 
     @property
     def wants_credentials(self) -> bool:
@@ -253,6 +259,8 @@ def _why_no_leader(views: Sequence[View]) -> str:
         )
     if not answers or leader_of(views) is not None or unreached_leader(views) is not None:
         return ""
+    if old := next((view for view in views if view.is_too_old), None):
+        return f"{old.name} at {old.address} {TOO_OLD}."
     hidden = {view.address for view in views if view.is_hidden}
     newest = _newest(answers)
     voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
@@ -300,6 +308,8 @@ def why_no_node(registry: str, nodes: Sequence[str], failure: str) -> str:
             f"{failure} Start one with `ddb node -ra {registry}`, or with the command that the registry printed. If a "
             "node is already running, check its log to see why it can't register."
         )
+    if TOO_OLD in failure:
+        return failure
     if MAY_HAVE_MOVED in failure:
         # The nodes registered these addresses themselves, so --allow-host is not the remedy.
         failure = re.sub(f";[^()]*{MAY_HAVE_MOVED}", "", failure)
@@ -376,7 +386,7 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
         moving = paint("move pending", _RED, colour) if view.is_moving else ""
         if view.status is None:
             known_role = known.get(view.address) if view.is_hidden else None
-            role = moving or known_role or paint("unreachable", _RED, colour)
+            role = moving or known_role or paint("too old" if view.is_too_old else "unreachable", _RED, colour)
             rows.append([view.name, role + disk, "-", view.address, "-", "-", "-"])
             continue
         log = view.status.get("log") or {}
@@ -393,7 +403,8 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
         lines.append(paint(f"The cluster {outlook(failures)}.", "" if failures else _RED, colour))
     # The highest feature level that each member supports.
     newest_levels = [(view.status or {}).get("newest_level", 0) for view in views]
-    if leader and leader.status and min(newest_levels) > leader.status.get("level", 1):
+    versions = {(view.status or {}).get("version") for view in views}
+    if leader and leader.status and len(versions) == 1 and min(newest_levels) > leader.status.get("level", 1):
         lines.append("All nodes run the new version. Once you are sure that you won't roll back, run `ddb upgrade`.")
     return lines
 

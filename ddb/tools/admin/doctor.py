@@ -126,8 +126,8 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
         return
     reached = {m["address"] for view in views for m in (view.status or {}).get("members") or () if m.get("reached")}
     for view in views:
-        if view.is_hidden or isinstance(view.error, WrongCluster):  # `cluster_status.warnings` reports these
-            continue
+        if view.is_hidden or view.is_too_old or isinstance(view.error, WrongCluster):
+            continue  # `cluster_status.warnings` reports these
         if view.lacks_leader:
             yield f"{view.name} at {view.address} is running but has no leader. Check its log for the reason."
         elif view.status is None and view.address in reached:
