@@ -31,7 +31,8 @@ class Age(NamedTuple):
     def __str__(self) -> str:
         if self.seconds is None:
             return "?"
-        return ("" if self.is_exact else ">") + duration(round(self.seconds))
+        units_max = 3 if self.seconds // 86400 == 1 else 2  # "1d5h" could be 4 % too low
+        return ("" if self.is_exact else ">") + duration(round(self.seconds), units_max)
 
 
 ABSENT: Final = Age(None, True)
