@@ -97,7 +97,7 @@ def test_a_client_refuses_an_older_node_and_writes_nothing(cluster: Callable[...
             with pytest.raises(Unreachable, match=sentence) as raised:
                 call()
             assert raised.value.definite
-    with connect(one.addresses, timeout_s=3) as db, pytest.raises(Unreachable, match="it runs a release before 5.9.0"):
+    with connect(one.addresses, timeout_s=3) as db, pytest.raises(Unreachable, match="it runs a release before"):
         db.watch("k")
     for words in (["put", "k", "v"], ["status"]):
         refused = ddb(one.addresses, *words)

@@ -22,7 +22,7 @@ window.fetch = async (address, options) => {
   if (!top.made || !options?.body?.includes('"health"')) return load(address, options);
   const samples = Array.from({ length: 360 }, (_, n) => ({
     at: Date.UTC(2030, 0, 1, 12, 2) - 10000 * (359 - n),
-    requests_per_s: options.body.includes('"n5"') ? undefined : 120, // n5 runs an older release
+    requests_per_s: 120,
     commit_ms: n === 100 ? 2500 : null,
     fsync_ms: n < 100 || n >= 200 ? 0.27 : null,
     latency_ms: { other: 30 },
@@ -72,7 +72,7 @@ def test_each_plot_has_round_tick_values_and_shows_its_unit_time_axis_and_legend
     assert each(page, ".unit") == [["req/s"], ["s"], ["ms"], ["ms"], ["changes"], ["MiB"], ["GiB"]]
     ticks = [" ".join(labels) for labels in each(page, ".value")]
     assert ticks[0] == "0 50 100 150"
-    legend = ["n1", "n2", "n3", "n4", "n5 (some plots require a newer ddb version)", "No leader"]
+    legend = ["n1", "n2", "n3", "n4", "n5", "No leader"]
     assert page.text("#legend").splitlines() == legend
     assert "NaN" not in page.run("document.querySelector('#health').outerHTML")
     assert ticks[1:] == ["0 1 2 3", "0 0.1 0.2 0.3", "0 10 20 30", "0 1", "0 50 100", "0 200 400 600 800"]

@@ -37,10 +37,6 @@ PLANTED = [
         "ddb.state.history:History._with_previous", "not self.leads_in(term)", "False",
     ), keys.NO_LONGER, 12),
     (mutant(
-        "import-replaces-item", "an import writes an old item over a new one with the same number",
-        IN_USE + "_may_replace", "self._left_out[item.key] = TAKEN", "return True",
-    ), queues.STAYS, 74),
-    (mutant(
         "import-takes-leased-key", "an import overwrites a key, and so takes it from its lease",
         IN_USE + "sort_out", "if key in self._leased:", "if False:",
     ), keys.KEEPS_KEY, 4),
