@@ -9,6 +9,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from tests.support.processes import environment
 from tests.support.proving import few
 from tests.support.timeouts import HANG_S
 
-UWSGI = os.environ.get("TEST_UWSGI") or shutil.which("uwsgi_python3") or shutil.which("uwsgi")
+UWSGI = os.environ.get("TEST_UWSGI") or shutil.which("uwsgi", path=Path(sys.executable).parent)
 ADVISED = "--enable-threads --lazy-apps"
 WORKERS = "--master --processes 2"
 RESPAWNING = f"{WORKERS} --max-requests 3 --min-worker-lifetime 0 --forkbomb-delay 0"

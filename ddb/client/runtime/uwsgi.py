@@ -107,7 +107,8 @@ class _Loading:
             return
         self._started.append(started)
         frame = sys._getframe()
-        while frame.f_back is not None:
+        # As the package `pyuwsgi`, the server is called from Python. That caller is not part of the loading.
+        while frame.f_back is not None and "pyuwsgi" not in frame.f_back.f_code.co_names:
             frame = frame.f_back
         frame.f_trace = self._on_outermost
         sys.settrace(self._on_call)
