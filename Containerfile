@@ -1,7 +1,7 @@
 # Two images from one file; both hold Python's standard library and this package, and nothing else.
 # docs/containers.md shows how to build and run them.
 
-FROM python:3.13-slim AS base
+FROM python:3.15-slim AS base
 WORKDIR /srv
 COPY ddb ddb
 ENV PYTHONUNBUFFERED=1 PYTHONPATH=/srv PYTHONSAFEPATH=1

@@ -63,14 +63,14 @@ Open [Raft in five minutes](docs/course/intro.html) in a browser to see what you
 This guide shows your next task and the page to read, and checks your work whenever you save. Your files are in
 `my-course/`. [The overview](docs/course/README.md) lists the guide's keys and all the chapters.
 
-All you need is Python 3.11 or later. Run every command in this directory, using WSL if you're on Windows. In GitHub
+All you need is Python 3.15 or later. Run every command in this directory, using WSL if you're on Windows. In GitHub
 Codespaces or a dev container, Python is already installed.
 
 {LACKS}"""
 
 DEVCONTAINER = """{
   "name": "Write your own Raft",
-  "image": "mcr.microsoft.com/devcontainers/python:3.12",
+  "image": "mcr.microsoft.com/devcontainers/python:3.15",
   "portsAttributes": {
     "8049-8054": {"label": "Registry and nodes", "onAutoForward": "ignore"},
     "30100-32699": {"label": "Processes of the check", "onAutoForward": "ignore"}

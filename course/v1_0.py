@@ -86,7 +86,7 @@ def serve(server, name, address):
 if __name__ == "__main__":
     if sys.platform == "win32":
         sys.exit("On Windows, the course needs WSL: install it with `wsl --install`, and run this there.")
-    if sys.version_info < (3, 11):
-        sys.exit(f"The course needs Python 3.11 or later, and this is {sys.version.split()[0]}: get one at python.org.")
+    if sys.version_info < (3, 15):
+        sys.exit(f"The course needs Python 3.15 or later, and this is {sys.version.split()[0]}: get one at python.org.")
     print(__doc__)
     serve(Node(), "server", sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:8050")

@@ -724,8 +724,8 @@ def skip_breakpoint(**_):
 if __name__ == "__main__":
     if sys.platform == "win32":
         sys.exit("On Windows, the course needs WSL: install it with `wsl --install`, and run this there.")
-    if sys.version_info < (3, 11):
-        sys.exit(f"The course needs Python 3.11 or later, and this is {sys.version.split()[0]}: get one at python.org.")
+    if sys.version_info < (3, 15):
+        sys.exit(f"The course needs Python 3.15 or later, and this is {sys.version.split()[0]}: get one at python.org.")
     if not sys.stdout.isatty():  # Python would otherwise buffer output that goes to a pipe
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     if len(sys.argv) == 1:

@@ -18,8 +18,8 @@ import sys
 
 # Every way of starting ddb runs this file first. So check the version here, and keep the file free of syntax that an
 # older Python can't parse.
-if sys.version_info < (3, 11):
-    sys.exit("ddb needs Python 3.11 or later; this is Python %d.%d." % sys.version_info[:2])
+if sys.version_info < (3, 15):
+    sys.exit("ddb needs Python 3.15 or later; this is Python %d.%d." % sys.version_info[:2])
 
 import importlib
 from typing import TYPE_CHECKING, Any

@@ -1,6 +1,6 @@
 """Check one stage alone, as strictly as `course.check --strict`. grade.py runs this:
 
-    python3.11 check_stage.py STAGE PROGRAM
+    python3.15 check_stage.py STAGE PROGRAM
 
 The exit code is 0 if the stage passes. Otherwise, the output says why not.
 """

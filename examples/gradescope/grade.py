@@ -1,6 +1,6 @@
 """Grade a student's Raft on Gradescope. docs/course/teaching.md explains how to upload this.
 
-    python3.11 grade.py SUBMISSION_DIRECTORY RESULTS_FILE
+    python3.15 grade.py SUBMISSION_DIRECTORY RESULTS_FILE
 
 The handout's `course` directory must be next to this file. Each stage is checked in its own process, so a program
 that runs out of time or memory keeps the stages that it has passed. This needs Linux.

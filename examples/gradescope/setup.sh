@@ -5,5 +5,5 @@ export DEBIAN_FRONTEND=noninteractive
 apt-get update
 apt-get install -y software-properties-common
 add-apt-repository -y ppa:deadsnakes/ppa
-apt-get install -y python3.11
-python3.11 -m compileall -q /autograder/source
+apt-get install -y python3.15
+python3.15 -m compileall -q /autograder/source

@@ -30,7 +30,7 @@ def home(tmp_path_factory):
     for name in (".venv", "my env"):
         venv.create(root / name, symlinks=True)
     (root / "bin").mkdir()
-    for name in ("python", "python3.11"):
+    for name in ("python", "python3.15"):
         (root / "bin" / name).symlink_to(REAL)
     (root / "pyenv").mkdir()
     (root / "pyenv/shimmed").symlink_to(REAL)
@@ -58,8 +58,8 @@ def paste(home, command, cwd=None):
 @pytest.mark.parametrize(
     ("typed", "printed"),
     [
-        *((word, word) for word in ("python3.11", "python", "shimmed", ".venv/bin/python", SPACES)),
-        ("bin/python3.11", "python3.11"),
+        *((word, word) for word in ("python3.15", "python", "shimmed", ".venv/bin/python", SPACES)),
+        ("bin/python3.15", "python3.15"),
         ("uv run python3", ".venv/bin/python3"),
         ("ENVIRONMENT='my env' uv run python3", shlex.quote(str(REAL))),
     ],
@@ -86,8 +86,8 @@ def test_the_printed_commands_work_when_pasted_in_sequence(home):
     "tool", ["", *[".bug", ".check", ".handout", ".hint", ".intro", ".network", ".play", ".skeleton", ".split"]]
 )
 def test_usage_text_shows_the_python_command_that_the_user_ran(home, tool):
-    said = paste(home, f"python3.11 -m course{tool} --help", REPOSITORY)
-    assert f"python3.11 -m course{tool}" in said and "python3 " not in said
+    said = paste(home, f"python3.15 -m course{tool} --help", REPOSITORY)
+    assert f"python3.15 -m course{tool}" in said and "python3 " not in said
 
 
 @pytest.fixture
@@ -100,9 +100,9 @@ def odd_path(monkeypatch):
 def test_a_macos_framework_build_prints_its_executable_instead_of_the_app_bundle(home, odd_path, monkeypatch):
     monkeypatch.setattr(sys, "orig_argv", ["/Library/Python.app/Contents/MacOS/Python"])
     assert python() == odd_path
-    monkeypatch.setattr(sys, "executable", str(home / "bin/python3.11"))
+    monkeypatch.setattr(sys, "executable", str(home / "bin/python3.15"))
     monkeypatch.setenv("PATH", str(home / "bin"))
-    assert python() == "python3.11"
+    assert python() == "python3.15"
 
 
 def test_wrapping_a_long_command_preserves_its_text(odd_path):

@@ -14,10 +14,10 @@ from tests.support.processes import REPOSITORY
 
 COURSE = REPOSITORY / "course"
 PROGRAMS = sorted(COURSE.glob("v*.py"))
-SENTENCE = "The course needs Python 3.11 or later, and this is {}: get one at python.org.\n"
+SENTENCE = "The course needs Python 3.15 or later, and this is {}: get one at python.org.\n"
 OLD_PYTHONS = [
     pytest.param(python, id=python.parents[1].name, marks=[pytest.mark.slow] * (minor > 6))
-    for minor in range(6, 11)
+    for minor in range(6, 15)
     for python in sorted(Path.home().glob(f".pyenv/versions/3.{minor}.*/bin/python3"))[-1:]
 ]
 
@@ -37,10 +37,10 @@ def test_entry_point_files_parse_on_python_3_6() -> None:
 
 
 @pytest.mark.slow
-def test_python_3_10_exits_with_a_message_about_the_required_version() -> None:
-    disguise = "import runpy, sys; sys.version_info, sys.version = (3, 10, 9), '3.10.9 (main)'"
+def test_python_3_14_exits_with_a_message_about_the_required_version() -> None:
+    disguise = "import runpy, sys; sys.version_info, sys.version = (3, 14, 9), '3.14.9 (main)'"
     for start in ["import course", *(f"runpy.run_path({str(path)!r}, run_name='__main__')" for path in PROGRAMS)]:
-        assert outcome_of(sys.executable, "-c", f"{disguise}; {start}") == (1, "", SENTENCE.format("3.10.9")), start
+        assert outcome_of(sys.executable, "-c", f"{disguise}; {start}") == (1, "", SENTENCE.format("3.14.9")), start
 
 
 @pytest.mark.slow

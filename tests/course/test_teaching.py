@@ -36,7 +36,7 @@ def write(directory, files):
 def place(tmp_path):
     """A directory with the handout in `source`, and an environment that does not know this repository."""
     directory, environment = make_place(tmp_path)
-    (tmp_path / "bin" / "python3.11").symlink_to(tmp_path / "bin" / "python3")
+    (tmp_path / "bin" / "python3.15").symlink_to(tmp_path / "bin" / "python3")
     assert handout.main([str(directory / "source")]) == 0
     return directory, {name: value for name, value in environment.items() if name != "PYTHONPATH"}
 

@@ -919,7 +919,7 @@ def test_the_launchers_work_from_any_directory_and_through_links(launcher: str, 
 
 @pytest.mark.parametrize("launcher", ["ddb", "ddb-node", "ddb-registry"])
 def test_a_process_that_imports_a_launcher_does_not_run_it(launcher: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From Python 3.14 on, and on macOS, each process of `sim --jobs` imports it."""
+    """Each process of `sim --jobs` imports it."""
     monkeypatch.setattr(sys, "path", sys.path.copy())
     monkeypatch.setattr(sys, "argv", [launcher, "--help"])
     monkeypatch.setitem(sys.modules, "ddb", sys.modules["ddb"])  # it loads the package anew
@@ -943,9 +943,9 @@ def test_an_unsupported_python_version_prints_a_one_line_error() -> None:
     for path in [REPOSITORY / "ddb" / "__init__.py", *(REPOSITORY / "bin").glob("ddb*")]:
         ast.parse(path.read_text(encoding="utf-8"), feature_version=(3, 6))
         assert "from __future__" not in path.read_text(encoding="utf-8")  # 3.6 does not know `annotations`
-    old = "import sys; sys.version_info = (3, 8, 1); import ddb"
+    old = "import sys; sys.version_info = (3, 14, 1); import ddb"
     ran = subprocess.run([sys.executable, "-c", old], env=environment(), capture_output=True, text=True, timeout=30)
-    assert (ran.returncode, ran.stderr) == (1, "ddb needs Python 3.11 or later; this is Python 3.8.\n")
+    assert (ran.returncode, ran.stderr) == (1, "ddb needs Python 3.15 or later; this is Python 3.14.\n")
 
 
 @pytest.mark.slow
