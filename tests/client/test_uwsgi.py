@@ -20,7 +20,7 @@ from tests.support.proving import few
 from tests.support.timeouts import HANG_S
 
 UWSGI = os.environ.get("TEST_UWSGI") or shutil.which("uwsgi", path=Path(sys.executable).parent)
-ADVISED = "--enable-threads --lazy-apps"
+ADVISED = "--lazy-apps"
 WORKERS = "--master --processes 2"
 RESPAWNING = f"{WORKERS} --max-requests 3 --min-worker-lifetime 0 --forkbomb-delay 0"
 VALUE = ['"\\😀', 10**30]
@@ -45,7 +45,7 @@ with db.watch('flags/a') as watch, db.view('flags/') as view:
     seen = view.wait(next(watch).rev) and view.copy()
 dropped = db.view('flags/').copy()
 """
-FORKING = [WORKERS, f"{WORKERS} --threads 2", "--processes 2 --enable-threads"]
+FORKING = [WORKERS, f"{WORKERS} --threads 2", "--processes 2"]
 IMPATIENT = "import ddb.client.runtime.uwsgi as guard; guard.ENDING_S = 0.1"
 COUNT_THREADS = "import threading; threads = threading.active_count()"
 
@@ -128,10 +128,9 @@ def test_the_client_does_not_replace_a_debuggers_trace_function(uwsgi, tmp_path)
         assert ask("is_kept") and ADVISED in (tmp_path / "log").read_text()
 
 
-# Not with --threads: such a worker of uWSGI 2.0.21 may hang at its end if the application merely imports `threading`.
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
-@pytest.mark.parametrize("options", ["", "--enable-threads", "--lazy-apps", ADVISED])
+@pytest.mark.parametrize("options", ["", ADVISED])
 def test_calls_sessions_and_with_blocks_work_with_any_uwsgi_options(uwsgi, options):
     with uwsgi(f"{RESPAWNING} {options}", f"work(); {COUNT_THREADS}") as ask:
         assert "lazy" in options or ask("threads") == 1
@@ -141,28 +140,9 @@ def test_calls_sessions_and_with_blocks_work_with_any_uwsgi_options(uwsgi, optio
         assert counts == sorted(set(counts))
 
 
-@pytest.mark.parametrize("options", few(["--master --lazy-apps", ""]))
-def test_without_threads_a_view_is_readable_only_in_a_request_that_opens_or_waits_on_it(
-    uwsgi, client, options, tmp_path
-):
-    with uwsgi(options, "import uwsgi; views = [db.view('flags/')]") as ask:
-        has_threads, first = ask("uwsgi.has_threads, attempt('views[0].copy()')")
-        if has_threads:
-            pytest.skip("this uWSGI always has threads")
-        assert ADVISED in first
-        for number in range(3):
-            rev = client.put("flags/a", [number, VALUE]).rev
-            assert ask("views.append(db.view('flags/')) or views[-1]['flags/a']") == [number, VALUE]
-            assert ADVISED in ask("views[-1]['flags/a']")
-            assert ask(f"views[0].wait({rev}) and views[0]['flags/a']") == [number, VALUE]
-        assert ask("db.on_change(print).close()") is None and "only during requests" in (tmp_path / "log").read_text()
-    with uwsgi("", f"{IMPATIENT}; db.on_change(print)", error=("`on_change` would fall behind", ADVISED)):
-        pass
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "options", [f"{RESPAWNING} {ADVISED}", f"{RESPAWNING} --enable-threads --py-call-uwsgi-fork-hooks"]
+    "options", [f"{RESPAWNING} {ADVISED}", f"{RESPAWNING} --py-call-uwsgi-fork-hooks"]
 )
 def test_a_view_stays_up_to_date_in_original_and_respawned_workers(uwsgi, client, options):
     with uwsgi(options, "flags = db.view('flags/'); watch = db.watch('other')") as ask:
@@ -173,7 +153,7 @@ def test_a_view_stays_up_to_date_in_original_and_respawned_workers(uwsgi, client
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [f"{WORKERS} {ADVISED}", "--enable-threads"], ids=["advised", "no fork"])
+@pytest.mark.parametrize("options", [f"{WORKERS} {ADVISED}", ""], ids=["advised", "no fork"])
 def test_background_threads_keep_running_between_requests(uwsgi, client, options):
     copy = "lambda event: flags.wait(event.rev) and db.put('seen', flags['flags/a'])"
     with uwsgi(options, f"flags = db.view('flags/'); watch = db.on_change({copy}, 'flags/a')") as ask:
@@ -184,7 +164,7 @@ def test_background_threads_keep_running_between_requests(uwsgi, client, options
 
 @pytest.mark.slow
 def test_with_fork_hooks_a_view_resumes_before_it_is_read(uwsgi, client):
-    with uwsgi("--master --enable-threads --py-call-uwsgi-fork-hooks", "flags = db.view('flags/')") as ask:
+    with uwsgi("--master --py-call-uwsgi-fork-hooks", "flags = db.view('flags/')") as ask:
         assert ask("flags._follower.snapshot.values") == {}
         client.put("flags/a", VALUE)
         wait(lambda: ask("flags._follower.snapshot.values") == {"flags/a": VALUE}, HANG_S, "the new flag")

@@ -7,7 +7,6 @@ ALLOWED = {
     "IPv6": "many containers have no IPv6, and no package can add it",
     "ext4 can't be mounted": "it needs a loop device, which many containers lack",
     "no user namespaces": "the host's kernel settings decide",
-    "this uWSGI always has threads": "the test is about a mode that newer versions don't have",
     "the nodes made room by themselves": "on an overloaded machine, the disks don't stay full until the test ends",
 }
 

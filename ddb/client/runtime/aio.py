@@ -179,11 +179,6 @@ class Background:
             await asyncio.wait([self._task])
 
 
-def current_request() -> int | None:
-    """Always None. A web server may stop threads between its requests, but a task depends only on its event loop."""
-    return None
-
-
 def can_start_background() -> bool:
     """Whether the caller can start a `Background`. That takes a running event loop."""
     return _running_loop() is not None

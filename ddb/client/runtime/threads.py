@@ -227,11 +227,6 @@ def can_start_background() -> bool:
     return True
 
 
-def current_request() -> int | None:
-    """The number of the web server's request, if background work stands still between requests. Else None."""
-    return uwsgi.current_request()
-
-
 def _forked() -> None:
     # With `preexec_fn`, `subprocess` runs this hook, too. Its child is about to become another program.
     forker = sys._getframe().f_back

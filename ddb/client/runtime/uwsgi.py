@@ -4,9 +4,6 @@ By default, uWSGI loads the application once, and forks its workers without tell
 awaits the interpreter's lock at that moment, the worker hangs before it runs any of our code. So the process that forks
 must have no thread of ours left once it has loaded the application. A call can't know whether the program will end its
 thread in time, so that is judged at the end of the loading.
-
-Without `--enable-threads`, a worker's threads run only during a request. That is enough for a lock or a view within one
-request. But a view would give the next request the keys that the previous one saw.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from ddb.util.clock import now
 _log = logging.getLogger("ddb.client")
 # The public methods that return while their thread still runs.
 LASTING: Final = {"view", "on_change", "watch", "keep", "acquire", "campaign", "enter", "hold", "observe", "shares"}
-ADVICE: Final = "Start uWSGI with --enable-threads --lazy-apps."
+ADVICE: Final = "Start uWSGI with --lazy-apps."
 ENDING_S: Final = 5.0  # the end of the loading waits this long for threads that are about to end
 
 
@@ -43,38 +40,17 @@ def will_fork() -> bool:
     server = _server()
     if server is None or server.worker_id() or server.mule_id():
         return False
-    if server.has_threads and server.opt.get("py-call-uwsgi-fork-hooks") in (True, b"true", b"1"):
+    if server.opt.get("py-call-uwsgi-fork-hooks") in (True, b"true", b"1"):
         return False
     if master := server.masterpid():
         return bool(master == os.getpid())
     return server.numproc > 1 or "daemonize2" in server.opt
 
 
-def _pauses_threads() -> bool:
-    """Whether threads stand still between requests. gevent's loop and a mule keep running Python."""
-    server = _server()
-    return server is not None and not (server.has_threads or "gevent" in server.opt or server.mule_id())
-
-
-def current_request() -> int | None:
-    """If threads stand still between requests, the number of the current one, or 0 before the first. Else None."""
-    if not _pauses_threads():
-        return None
-    server = _server()
-    return int(server.request_id() + (server.connection_fd() > 0))
-
-
 def note_thread(thread: threading.Thread, end: Callable[[], None]) -> None:
     """Note that the client has started `thread`, which `end` asks to stop."""
-    if _server() is None or (method := _called_method()) not in LASTING:
-        return
-    if will_fork():
+    if will_fork() and (method := _called_method()) in LASTING:
         _loading.add(_Started(thread, end, f"uWSGI workers forked while the `{method}` thread is running could hang"))
-    elif method == "on_change" and _pauses_threads():
-        if current_request():
-            _warn_once("`on_change` callbacks run only during requests because uWSGI suspends threads between requests")
-        else:
-            _loading.add(_Started(thread, end, "`on_change` would fall behind while uWSGI waits for a request"))
 
 
 @functools.cache
@@ -136,7 +112,7 @@ class _Loading:
         for one in started:
             one.thread.join(max(end_at - now(), 0.0))
         for thread in threading.enumerate():  # those threads may have started others, as a view does for its watch
-            if thread.name == "ddb-watch" and will_fork():
+            if thread.name == "ddb-watch":
                 thread.join(max(end_at - now(), 0.0))
         left = [one for one in started if one.thread.is_alive()]
         for one in left:

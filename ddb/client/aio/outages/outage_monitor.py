@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from ddb.client.aio.outages.outage_survey import survey
 from ddb.client.runtime import uwsgi
-from ddb.client.runtime.aio import Background, Monitor, current_request, resume_after_fork, stop_all
+from ddb.client.runtime.aio import Background, Monitor, resume_after_fork, stop_all
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.availability import PROBE, is_outage
 from ddb.client.transport.routing import failover_s
@@ -60,7 +60,7 @@ class OutageMonitor:
 
     def resume(self) -> None:
         """Start the background task unless it is running. If no task can run, calls behave as without `fail_fast`."""
-        if uwsgi.will_fork() or current_request() is not None:
+        if uwsgi.will_fork():
             return
         with self._state.lock, contextlib.suppress(RuntimeError):
             if self.stands_still:

@@ -25,8 +25,7 @@ from ddb.client.aio.recipe_support import RecipeSupport
 from ddb.client.aio.views.view_follower import Follower
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Consistency
-from ddb.client.runtime.aio import current_request, resume_after_fork, this_task
-from ddb.client.runtime.uwsgi import ADVICE
+from ddb.client.runtime.aio import resume_after_fork, this_task
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest
 from ddb.util import real_time as time
@@ -64,7 +63,6 @@ class View(Mapping[str, Any]):
     def __init__(self, db: Core, prefix: str) -> None:
         self._follower = Follower(RecipeSupport(db).connections, prefix)
         self._db = db
-        self._request = current_request()  # if this is not None, the view is current only during that request
         # By caller: the pin of a loop, for its current key, and the pin of a finished listing of all keys.
         self._loops: dict[object, Pin] = {}
         self._listings: dict[object, Pin] = {}
@@ -214,7 +212,6 @@ class View(Mapping[str, Any]):
                 if follower.error is not None:
                     raise copy.copy(follower.error)
                 if is_reached():
-                    self._request = current_request()  # the program has said how current the view must be
                     return True
                 if not deadline.wait_s:
                     break
@@ -277,14 +274,12 @@ class View(Mapping[str, Any]):
             for caller, pin in self._listings.copy().items():
                 if pin.ends_at <= checked_at:
                     self._listings.pop(caller, None)
-            if follower.resume() and self._request is None:
+            if follower.resume():
                 follower.check_at = checked_at + CHECK_S
         error = BadRequest("This view is closed, or its client has been closed.") if follower.closed else follower.error
         if error is not None:
             follower.check_at = -math.inf
             raise copy.copy(error)  # each raise would add to the traceback of a shared error
-        if self._request is not None and self._request != current_request():
-            raise BadRequest(f"This view is stale because uWSGI suspends threads between requests. {ADVICE}")
 
 
 def _caller() -> object:
