@@ -9,7 +9,6 @@ import sys
 from collections.abc import Collection
 from pathlib import Path
 
-from course.checker.source import parse
 from course.checker.tasks import OWN_RAFT, PLACEHOLDERS
 from course.interpreter import python, with_python
 
@@ -64,7 +63,7 @@ LEFT_OUT = frozenset(name for tasks in STAGES.values() for name in tasks)
 
 def methods(program: str) -> dict[str, ast.FunctionDef]:
     """The methods of the class `Node` in the text of a program, by name, from top to bottom."""
-    [node] = [part for part in parse(program).body if isinstance(part, ast.ClassDef) and part.name == "Node"]
+    [node] = [part for part in ast.parse(program).body if isinstance(part, ast.ClassDef) and part.name == "Node"]
     return {part.name: part for part in node.body if isinstance(part, ast.FunctionDef)}
 
 

@@ -34,7 +34,6 @@ HOUR_S = 3600
 KEY = 'a/"b"\\🌊'
 VALUE = {"text": '"\\😀', "number": 10**30}
 PACKAGE = Path(ddb.__file__).parent
-COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>")  # these are calls only up to Python 3.11
 
 
 async def put(db):
@@ -71,7 +70,7 @@ def counting(counts):
         code = frame.f_code
         if event == "c_call" and function.__name__ == "execute" and not is_checking(frame):
             counts["SQL statements"] += 1
-        if event != "call" or code.co_name in COMPREHENSIONS or code.co_filename == hook.__code__.co_filename:
+        if event != "call" or code.co_filename == hook.__code__.co_filename:
             return
         if is_product(code.co_filename) and not is_checking(frame):
             counts["calls in the client" if asyncio._get_running_loop() else "calls in nodes"] += 1

@@ -47,8 +47,7 @@ def test_the_modules_that_are_slow_to_import_exist() -> None:
 def test_a_data_command_imports_only_the_modules_needed_to_send_a_request(address: str, line: str) -> None:
     code = "import sys; from ddb.__main__ import main; assert main() == 0; print(*sys.modules)"
     loaded = set(output_of(code, *line.split(), "--server", address, "--timeout", "60"))
-    by_python = {"pathlib"} if sys.version_info >= (3, 15) else set()  # there, `logging` imports it
-    assert loaded & SLOW_TO_IMPORT <= by_python
+    assert loaded & SLOW_TO_IMPORT <= {"pathlib"}  # `logging` imports it
     assert len([name for name in loaded if name.startswith("ddb")]) <= OWN_MODULES_MAX
 
 

@@ -1,20 +1,11 @@
 """Parses the program's source code, which the checker searches for the cause of a failure."""
 
 import ast
-import threading
 from collections.abc import Collection
 from importlib.util import decode_source
 from pathlib import Path
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
-
-_parsing = threading.Lock()
-
-
-def parse(text: str) -> ast.Module:
-    """Call `ast.parse` under a lock, because concurrent calls raise SystemError in Python 3.11.2 (gh-106905)."""
-    with _parsing:
-        return ast.parse(text)
 
 
 class Source:
@@ -26,9 +17,9 @@ class Source:
     def __init__(self, path: str) -> None:
         try:
             self._text = decode_source(Path(path).read_bytes())
-            self.tree = parse(self._text)
+            self.tree = ast.parse(self._text)
         except (OSError, SyntaxError, ValueError):
-            self._text, self.tree = "", parse("")
+            self._text, self.tree = "", ast.parse("")
         classes = [part for part in self.tree.body if isinstance(part, ast.ClassDef) and part.name == "Node"]
         self.in_node = classes[-1].body if classes else []
         self.methods = {part.name: part for part in self.in_node if isinstance(part, Function)}

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from itertools import accumulate
 from typing import NamedTuple
 
-from course.checker.source import Source, parse
+from course.checker.source import Source
 from course.discoveries import DISCOVERIES, Discovery
 
 
@@ -223,6 +223,6 @@ def is_unwritten(source: Source, method: str) -> bool:
         match statement:
             case ast.Expr(ast.Constant()) | ast.Expr(ast.Call(ast.Name("print" | "breakpoint"))):
                 return True
-        return ast.unparse(statement) in ("pass", ast.unparse(parse(PLACEHOLDERS.get(method, ""))))
+        return ast.unparse(statement) in ("pass", ast.unparse(ast.parse(PLACEHOLDERS.get(method, ""))))
 
     return all(map(does_nothing, source.methods[method].body))

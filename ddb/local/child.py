@@ -184,10 +184,10 @@ class Child:
         """Stop the process with SIGSTOP. Its connections stay open, and it answers nothing."""
         self.send_signal(signal.SIGSTOP)
         # Wait until the process has really stopped. If this program dies, the kernel resumes only those children that
-        # are stopped by then. macOS has no `waitid` before Python 3.13, so there is no wait there.
+        # are stopped by then.
         deadline = time.monotonic() + SIGNAL_TIMEOUT_S
         with contextlib.suppress(ChildProcessError):
-            while hasattr(os, "waitid") and self.running and time.monotonic() < deadline:
+            while self.running and time.monotonic() < deadline:
                 if os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT):
                     return
                 time.sleep(POLL_S / 10)

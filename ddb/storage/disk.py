@@ -87,7 +87,7 @@ class Disk:
     def exists(self, path: Path) -> bool:
         """Whether there is a file or a directory at `path`."""
         try:
-            os.stat(path)  # not Path.exists, which since Python 3.14 returns False if permission is denied
+            os.stat(path)  # not Path.exists, which returns False if permission is denied
         except (FileNotFoundError, NotADirectoryError):
             return False
         return True

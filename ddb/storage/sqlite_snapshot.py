@@ -221,7 +221,7 @@ def errors(path: Path) -> Iterator[None]:
     try:
         yield
     except FAILURES as error:
-        # Drop the traceback. From Python 3.12 on, it forms a reference cycle that would keep the caller's rows alive.
+        # Drop the traceback. It forms a reference cycle that would keep the caller's rows alive.
         raise translated(error, path) from error.with_traceback(None)
 
 

@@ -141,9 +141,7 @@ def test_calls_sessions_and_with_blocks_work_with_any_uwsgi_options(uwsgi, optio
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "options", [f"{RESPAWNING} {ADVISED}", f"{RESPAWNING} --py-call-uwsgi-fork-hooks"]
-)
+@pytest.mark.parametrize("options", [f"{RESPAWNING} {ADVISED}", f"{RESPAWNING} --py-call-uwsgi-fork-hooks"])
 def test_a_view_stays_up_to_date_in_original_and_respawned_workers(uwsgi, client, options):
     with uwsgi(options, "flags = db.view('flags/'); watch = db.watch('other')") as ask:
         assert ask("flags.copy()") == {}

@@ -23,7 +23,6 @@ between two nodes. A direction can be broken in several ways (`Break`), each of 
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import socket
@@ -36,12 +35,9 @@ from types import TracebackType
 
 from tests.support.harness import NodeServer, Server
 
-CLONE_NEWNET = 0x40000000
 SIOCSIFFLAGS = 0x8914
 SIOCSIFADDR = 0x8916
 IFF_UP = 0x1
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Break(Enum):
@@ -82,8 +78,8 @@ class Namespace:
             raise Unavailable("this system has no network namespaces") from None
         try:
             # Re-enter the current namespace, to check that we will be allowed to return to it.
-            _call("setns", self._outside, CLONE_NEWNET)
-            _call("unshare", CLONE_NEWNET)
+            os.setns(self._outside, os.CLONE_NEWNET)
+            os.unshare(os.CLONE_NEWNET)
             Server.inherits = True
         except OSError as error:
             os.close(self._outside)
@@ -101,7 +97,7 @@ class Namespace:
 
     def _leave(self) -> None:
         Server.inherits = False
-        _call("setns", self._outside, CLONE_NEWNET)
+        os.setns(self._outside, os.CLONE_NEWNET)
         os.close(self._outside)
 
 
@@ -159,10 +155,3 @@ def _add(addresses: Iterable[str]) -> None:
         for number, address in enumerate(addresses):
             name, family = b"lo:%d" % number, struct.pack("H2x", socket.AF_INET)
             fcntl.ioctl(any_socket, SIOCSIFADDR, struct.pack("16s4s4s8x", name, family, socket.inet_aton(address)))
-
-
-def _call(name: str, *arguments: int) -> None:
-    """Make a system call through libc, for calls that Python 3.11 doesn't expose."""
-    if getattr(_libc, name)(*arguments) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))

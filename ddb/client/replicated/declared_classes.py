@@ -23,6 +23,8 @@ from enum import Enum
 from types import CodeType
 from typing import Any, Final, NamedTuple, cast
 
+import annotationlib
+
 _NAME: Final = re.compile(r"([^\W\d][\w.]*)(\[)?")
 
 
@@ -198,10 +200,9 @@ def _parts(annotation: _Annotation) -> Iterator[_Annotation]:
 
 def _written(owner: Any) -> dict[str, Any]:
     try:
-        return inspect.get_annotations(owner)
-    except NameError:  # Python 3.14 evaluates annotations at this point; ask for them as strings instead
-        as_strings: dict[str, Any] = {"format": 4}
-        return inspect.get_annotations(owner, **as_strings)
+        return annotationlib.get_annotations(owner)
+    except NameError:  # an annotation names something that isn't defined, so ask for all of them as strings
+        return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
 
 
 def _scope(cls: type) -> collections.ChainMap[str, Any]:

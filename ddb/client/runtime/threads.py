@@ -308,7 +308,7 @@ class Background:
             raise
 
     def _begin(self) -> None:
-        if sys.is_finalizing():  # Python 3.11 would wait for ever for the new thread
+        if sys.is_finalizing():  # Python refuses a new thread by itself, but gevent and eventlet don't
             raise RuntimeError("can't create new thread at interpreter shutdown")
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()

@@ -242,7 +242,7 @@ def _dial(
         with contextlib.ExitStack() as unless_used:
             try:
                 sock = _connected(*target, timeout_s)
-                unless_used.callback(sock.close)  # `enter_context` imports in Python 3.15, which fails at shutdown
+                unless_used.callback(sock.close)  # `enter_context` imports a module, which fails at shutdown
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 encryption = None
                 if context is not None:

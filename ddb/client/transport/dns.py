@@ -62,7 +62,7 @@ class LookUp:
         self.future: Future[list[Target]] = _future_class()()
         self.future.set_running_or_notify_cancel()  # a caller that gives up can't cancel a running future
         self.expires_at = float("inf")
-        # At shutdown, Python 3.11 would wait for ever for a new thread. Under uWSGI, it could still run at the fork.
+        # At shutdown, a new thread would not run. Under uWSGI, it could still be running at the fork.
         if sys.is_finalizing() or uwsgi.will_fork():
             self._ask(host, port)
             return

@@ -354,10 +354,7 @@ def main(name, address, registry_address):
     loops = [*server.loops(), partial(accept, server, listener)]
     # An executor refuses new work once the main thread has returned, so it gets all of its work now.
     pool = ThreadPoolExecutor(len(loops), thread_name_prefix=name)
-    supervisor = threading.Thread(target=supervise, args=([pool.submit(loop) for loop in loops],))
-    supervisor.start()
-    if (3, 12) <= sys.version_info < (3, 12, 3):  # these versions also refuse new threads then
-        supervisor.join()
+    threading.Thread(target=supervise, args=([pool.submit(loop) for loop in loops],)).start()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """The seeded programs of tests/tools/sim/programs/ find nothing in the client, and each fault that is put back."""
 
 import random
-import sys
 from unittest import mock
 
 import pytest
@@ -55,8 +54,7 @@ def test_each_reintroduced_bug_is_detected(name):
     with planted(fixed.bug):
         seed = next(filter(finds, [fixed.seed, *others]), None)
     assert seed is not None, "no seed finds this bug any more"
-    if sys.version_info[:2] == (3, 11):  # the seeds were recorded with this version of asyncio
-        assert seed == fixed.seed, f"The seed of {name!r} is stale. Replace {fixed.seed} with {seed}."
+    assert seed == fixed.seed, f"The seed of {name!r} is stale. Replace {fixed.seed} with {seed}."
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,8 @@ ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "$": "$", "\\": "\\
 NAME: Final = re.compile(r"[ \t]*(?:export[ \t]+)?([\w./-]+)[ \t]*=")
 _COMMENT: Final = re.compile(r"[ \t]*(?:#.*)?(?:\n|\Z)")
 _QUOTED: Final = re.compile(r"""[ \t]*('[^']*'|"(?:[^"\\]|\\.)*+")""", re.DOTALL)
-# Matches an unquoted value. The group is atomic (`(?>…)`) because of a bug before Python 3.11.5: otherwise `*+` would
-# keep part of a repetition that has failed.
-_BARE: Final = re.compile(r"""(?![ \t]*['"])(?>[ \t]*+[^\s#]|(?<![ \t])#|[^\S \t\n])*+""")
+# Matches an unquoted value.
+_BARE: Final = re.compile(r"""(?![ \t]*['"])(?:[ \t]*+[^\s#]|(?<![ \t])#|[^\S \t\n])*+""")
 _VARIABLE: Final = re.compile(r"(?<!\\)\$[{(A-Za-z_]")
 
 
