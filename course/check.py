@@ -278,7 +278,7 @@ def run_command(command: Callable[[list[str]], int]) -> NoReturn:
         signal.signal(number, signal.default_int_handler)
     try:
         sys.exit(command(sys.argv[1:]))
-    except (KeyboardInterrupt, BrokenPipeError):
+    except KeyboardInterrupt, BrokenPipeError:
         sys.exit(130)
 
 

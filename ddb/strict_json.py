@@ -118,7 +118,7 @@ def decode_trusted(payload: bytes) -> Any:
         value, end = _DECODER.raw_decode(text)
         if end == len(text):
             return value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     return _decode_slowly(payload)
 
@@ -221,7 +221,7 @@ try:  # `_ENCODER.encode` makes one of these for each call, so a batch of small 
     _encode_chunks = json.encoder.c_make_encoder(  # type: ignore[attr-defined]
         None, _refuse_type, quote_string, None, ":", ",", False, False, False
     )
-except (AttributeError, TypeError):  # it is undocumented, so another Python may lack it
+except AttributeError, TypeError:  # it is undocumented, so another Python may lack it
     _encode_chunks = lambda value, _: [_ENCODER.encode(value)]  # noqa: E731
 
 

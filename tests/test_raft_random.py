@@ -227,7 +227,7 @@ class Chaos:
                 net.peers[id].disk.writes = False
             elif len(config.voters) > 1:
                 net.change(config.without(rng.choice(config.voters)))
-        except (NoLeader, Overloaded, BadRequest):
+        except NoLeader, Overloaded, BadRequest:
             pass
 
 

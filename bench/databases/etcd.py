@@ -389,7 +389,7 @@ class Cluster(servers.Cluster):
     def find_leader(self) -> Server | None:
         try:
             replies = [call(node.address, "maintenance/status", {}, self.tls) for node in self.nodes]
-        except (OSError, ValueError, http.client.HTTPException):
+        except OSError, ValueError, http.client.HTTPException:
             return None
         leaders = {reply.get("leader") for reply in replies}
         ids = [reply["header"]["member_id"] for reply in replies]

@@ -391,5 +391,5 @@ def _read(path: str | Path) -> bytes:
 def _status(path: str) -> os.stat_result | None:
     try:
         return os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):  # the program may have renamed the file
+    except FileNotFoundError, NotADirectoryError:  # the program may have renamed the file
         return None

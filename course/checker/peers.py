@@ -196,7 +196,7 @@ class Peers(Inspected):
                 is_held = is_heard and peer.holds(as_append(request))
                 reply = self.answer(peer, request) if is_heard else None
                 words = self.describe(receiver, request, reply)
-            except (KeyError, TypeError, IndexError):
+            except KeyError, TypeError, IndexError:
                 self._reject(request)
                 return None
             self.story.logs.saw(self.node, receiver, request, reply)

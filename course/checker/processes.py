@@ -244,7 +244,7 @@ def _line_from(address: str, request: Message, timeout_s: float) -> bytes:
     try:
         with send(address, request, timeout_s) as connection, connection.makefile("rb") as lines:
             return lines.readline()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

@@ -18,7 +18,7 @@ class Source:
         try:
             self._text = decode_source(Path(path).read_bytes())
             self.tree = ast.parse(self._text)
-        except (OSError, SyntaxError, ValueError):
+        except OSError, SyntaxError, ValueError:
             self._text, self.tree = "", ast.parse("")
         classes = [part for part in self.tree.body if isinstance(part, ast.ClassDef) and part.name == "Node"]
         self.in_node = classes[-1].body if classes else []

@@ -41,7 +41,7 @@ class Background:
         try:
             while not self.messages.closed and self.messages.poll():
                 received.append(self.messages.recv())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.messages.close()
         return received
 

@@ -40,9 +40,9 @@ class Workspace:
             self.is_new = False
             if saved.get("port") in range(2**16):
                 self.port = int(saved["port"])
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
-        except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        except OSError, ValueError, LookupError, TypeError, AttributeError:
             self.notice = f"Can't read {PROGRESS}. Your programs are untouched; press l to choose where to continue."
 
     @property

@@ -83,7 +83,7 @@ class Games:
             simulator = game.simulator if game else self._take_simulator()
         try:
             progress: Progress = simulator.resume(order) if game else simulator.run(Game(setup, order), setup.seed)
-        except (Died, Unsimulated):
+        except Died, Unsimulated:
             self._discard(simulator)
             raise
         with self._changed:

@@ -80,7 +80,7 @@ class Source:
                 return {"error": "The file has changed. Reload it to see more values."}
             try:
                 return self._values(order, nodes)
-            except (Died, Unsimulated):
+            except Died, Unsimulated:
                 return {"error": TOO_SLOW}
 
     def _values(self, order: Order, nodes: int) -> Json:

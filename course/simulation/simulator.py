@@ -61,7 +61,7 @@ class Simulator:
             pickle.dump(message, pipe)
             pipe.flush()
             result, error = pickle.load(self._outcomes)
-        except (OSError, EOFError, ValueError, pickle.UnpicklingError):
+        except OSError, EOFError, ValueError, pickle.UnpicklingError:
             raise Died("The simulation was stopped.") from None
         if error is not None:
             raise error

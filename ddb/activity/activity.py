@@ -126,7 +126,7 @@ class Activity:
         try:
             record = record_of(prefix + RECORD, value)
             is_overdue = self._wall_ms() / 1000 > overdue_at(record)
-        except (BadRequest, TypeError, OverflowError):  # a job with a damaged record can't run
+        except BadRequest, TypeError, OverflowError:  # a job with a damaged record can't run
             return Work(failed_jobs=1)
         is_well = record["runs"][-1]["result"] == "ok" or is_running(record, self._turns.token(prefix))
         return Work(failed_jobs=int(not is_well), overdue_jobs=int(is_overdue))

@@ -50,7 +50,7 @@ def from_wire(value: Any) -> Any:
             if name == "$b64" and isinstance(inner, str):
                 try:
                     return base64.b64decode(inner, validate=True)
-                except (binascii.Error, ValueError):
+                except binascii.Error, ValueError:
                     return value
             if name != "$b64" and _looks_like_bytes(name):
                 return {name[1:]: from_wire(inner)}
@@ -76,7 +76,7 @@ def json_copy(value: Any) -> tuple[Any, int]:
         marshal.dumps(value, 2)  # this refuses subclasses, whose own methods JSON's encoder may pass over
         text = strict_json.encode([[[value]]])  # as deep as in a transaction
         (((copied,),),) = strict_json.decode_value(text)
-    except (BadRequest, TooLarge, ValueError):
+    except BadRequest, TooLarge, ValueError:
         return None, 0
     # The copy differs if JSON has turned a tuple into a list, or the name 1 into "1".
     return (copied, len(text)) if b"$b64" not in text and copied == value else (None, 0)

@@ -143,7 +143,7 @@ class Fence:
             for address in (*origin.members, *origin.fenced):
                 parse_address(address)
             return origin if type(origin.cluster) is str and origin.beside_s >= 0 else None
-        except (FileNotFoundError, AttributeError, TypeError, ValueError, DdbError):
+        except FileNotFoundError, AttributeError, TypeError, ValueError, DdbError:
             return None
         except OSError as error:
             raise StartupError(f"Could not read {self._path}: {error.strerror}.") from error
@@ -311,5 +311,5 @@ def _addresses(nodes: Any) -> set[str]:
     """The addresses in a reply's list of `nodes`. A malformed list has none."""
     try:
         return {format_address(*parse_address(node["address"])) for node in nodes}
-    except (DdbError, LookupError, TypeError):
+    except DdbError, LookupError, TypeError:
         return set()

@@ -89,5 +89,5 @@ def ask(data_dir: Path, address: tuple[str, int], op: str) -> dict[str, Any]:
     try:
         reply: dict[str, Any] = joining.ask(address, Certificate(path).client if path.exists() else None, {"op": op})
         return reply
-    except (OSError, DdbError):
+    except OSError, DdbError:
         return {}

@@ -216,7 +216,7 @@ class Discovery:
             ttl_s = float(reply["ttl"])
             if not (cluster is None or type(cluster) is str) or not ttl_s > 0:
                 raise ValueError("invalid cluster id or ttl")
-        except (KeyError, TypeError, ValueError, DdbError):
+        except KeyError, TypeError, ValueError, DdbError:
             self._refused(NOT_A_REGISTRY)
             return
         if not self.registered:

@@ -103,7 +103,7 @@ def _identity(directory: Path, disk: Disk) -> dict[str, Any]:
     """The fields of identity.json, or an empty dict if it can't be read. `DataDirectory` reports that error later."""
     try:
         fields = json.loads(read_file(disk, directory / "identity.json"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return fields if type(fields) is dict else {}
 

@@ -349,7 +349,7 @@ class ClientConnection(Connection):
                         request(content, responder)
                 except DdbError as error:
                     responder.fail(error)
-                except (InvariantError, Fatal):
+                except InvariantError, Fatal:
                     raise
                 except Exception:
                     responder.fail(internal())

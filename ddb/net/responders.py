@@ -284,7 +284,7 @@ def attempt(work: Callable[[], object], waiter: BaseResponder[C]) -> None:
         work()
     except DdbError as error:
         waiter.fail(error)
-    except (InvariantError, Fatal):
+    except InvariantError, Fatal:
         raise
     except Exception:
         waiter.fail(internal())

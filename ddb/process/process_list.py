@@ -30,5 +30,5 @@ def hide_join_code(code: str) -> None:
         start = int((process / "stat").read_bytes().rpartition(b")")[2].split()[ARGUMENTS_AT])
         with open(process / "mem", "r+b") as memory:
             os.pwrite(memory.fileno(), (process / "cmdline").read_bytes().replace(visible, masked), start)
-    except (OSError, IndexError):
+    except OSError, IndexError:
         log.warning("Other users of this host can see the join code in `ps`. Pass it with --join-file instead.")

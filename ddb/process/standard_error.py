@@ -110,7 +110,7 @@ def never_wait() -> None:
     try:
         handle = sys.stderr.fileno()
         is_file = stat.S_ISREG(os.fstat(handle).st_mode)
-    except (AttributeError, OSError):  # standard error is closed, or has no file descriptor, like a LineWriter
+    except AttributeError, OSError:  # standard error is closed, or has no file descriptor, like a LineWriter
         return
     if not is_file:
         sys.stderr = writer = LineWriter(handle, sys.stderr.encoding)

@@ -155,7 +155,7 @@ def well_formed(entry: bytes, command: Any, on_progress: OnProgress = None) -> b
             return True
         expected, _ = prepare(_request_for(command), user_of(command), on_progress=on_progress)
         return expected == entry
-    except (BadRequest, TooLarge, LookupError, TypeError, ValueError, OverflowError):
+    except BadRequest, TooLarge, LookupError, TypeError, ValueError, OverflowError:
         return False
 
 

@@ -78,7 +78,7 @@ class Credentials:
             is_lost = isinstance(error, FileNotFoundError) and os.path.basename(path) == ADMIN
             hint = f" Is it lost? {NEW_ADMIN}" if is_lost else ""
             raise BadRequest(f"Could not read the credentials file {path}: {error.strerror}.{hint}") from None
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise BadRequest(f"{path} is not a valid credentials file. Create one with `ddb user add`.") from None
 
     def as_json(self) -> str:
@@ -113,6 +113,6 @@ def _context(authority: str) -> ssl.SSLContext:
     context.set_ecdh_curve(CURVE)
     try:
         context.load_verify_locations(cadata=authority)
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise BadRequest("The `authority` field of the credentials contains no certificate.") from None
     return context

@@ -84,7 +84,7 @@ def is_exposed(host: str) -> bool:
     try:
         found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         return not all(ip_address(address[0]).is_loopback for *_, address in found)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # the host does not resolve, so the server won't start at all
 
 
@@ -274,7 +274,7 @@ def _wanted(request: dict[str, Any]) -> tuple[str, bytes, list[str]]:
 def _bytes(request: dict[str, Any], field: str) -> bytes:
     try:
         return bytes.fromhex(request[field])
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         raise BadRequest(f"`{field}` must be a hexadecimal string.") from None
 
 
@@ -348,7 +348,7 @@ def saved_certificates(directory: Path) -> list[Path]:
         current = _content(directory / CERTIFICATE)
         others = [path for path in directory.glob("certificate-*.pem") if _content(path) != current]
         return sorted(others, key=os.path.getmtime)
-    except (OSError, StartupError):
+    except OSError, StartupError:
         return []
 
 

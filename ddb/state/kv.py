@@ -139,7 +139,7 @@ class StateMachine:
             names = {command[OP] for command in batch.commands or []}
             if names != {"put"}:  # puts contain no other commands, so a batch of puts needs no deeper search
                 names = {command[OP] for command in with_parts(batch.commands or [])}
-        except (LookupError, TypeError, AttributeError):
+        except LookupError, TypeError, AttributeError:
             names = {"?"}
         if not names <= COMMANDS.keys():
             raise BadRequest(

@@ -88,7 +88,7 @@ class Disk:
         """Whether there is a file or a directory at `path`."""
         try:
             os.stat(path)  # not Path.exists, which returns False if permission is denied
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 
@@ -97,7 +97,7 @@ class Disk:
         try:
             # Like SQLite, ignore the device, for which an overlay file system may give two different numbers.
             return os.stat(path).st_ino == os.fstat(handle).st_ino
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     def has_name(self, handle: int) -> bool:

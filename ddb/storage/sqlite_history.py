@@ -107,7 +107,7 @@ def read(
             is_new_key = row is not None and version == 1
             record = (rev, key, row, client, term, at_ms, user, None if is_new_key else old, old_end)
             is_intact = _checksum(id, record) == crc
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             is_intact = False  # damage has changed the type of a field
         if not is_intact:
             raise ValueError(f"the history of revision {rev} failed its integrity check")

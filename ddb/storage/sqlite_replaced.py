@@ -77,7 +77,7 @@ def decoded(key: str, change_crc: int, fields: list[Any]) -> tuple[str, Row, int
             return "", NOT_KEPT, 0
         if value is not None and checksum(key, value, rev, created, version, ends_ms) == row_crc:
             return user, (value, rev, created, version, row_crc, ends_ms), old_end
-    except (AttributeError, TypeError):  # damage has changed the type of a field
+    except AttributeError, TypeError:  # damage has changed the type of a field
         return "", NOT_KEPT, 0
     return user, NOT_KEPT, 0
 

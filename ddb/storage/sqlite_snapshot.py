@@ -339,7 +339,7 @@ def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
     value, rev, created, version, crc, ends_ms = row
     try:
         return bool(checksum(key, value, rev, created, version, ends_ms) == crc)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return False  # damage has changed the type of a field
 
 

@@ -94,7 +94,7 @@ class RecentEvents:
         """Keep the events that another member has sent, and reply with this node's clock."""
         try:
             events = {id: _decoded(fields) for id, fields in request["events"].items()}
-        except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
+        except AttributeError, KeyError, TypeError, ValueError, OverflowError:
             raise BadRequest("The events are malformed.") from None
         self._keep(events)
         waiter.reply(strict_json.encode({"ok": True, "clock": self._now()}))

@@ -278,7 +278,7 @@ def full_disks(stages: Stages) -> Iterator[None]:
     before = recoveries()
     try:
         yield
-    except (AssertionError, KeyError):  # a reply that should have been an error
+    except AssertionError, KeyError:  # a reply that should have been an error
         if recoveries() == before:
             raise
         pytest.skip("this machine is so slow that the nodes made room by themselves before the test ended")

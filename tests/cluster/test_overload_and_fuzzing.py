@@ -767,7 +767,7 @@ def _is_lie(message: bytes) -> bool:
     leader."""
     try:
         return json.loads(message)["term"] != 0
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return False
 
 

@@ -378,7 +378,7 @@ class Writers:
                     while not self._stopped:
                         count += 1
                         self._write(talk, chance, f"{number}.{count}")
-            except (OSError, EOFError, ValueError, AssertionError):
+            except OSError, EOFError, ValueError, AssertionError:
                 time.sleep(0.01)
 
     def _write(self, talk: Talk, chance: random.Random, value: str) -> None:

@@ -118,7 +118,7 @@ def _failure(test, following):
             signal.signal(number, interrupt)
             signal.setitimer(timer, least_s + 5 * test.seconds, 0.5)  # repeats, because cleaning up may hang too
         passed = _passes(test.item, following)
-    except (KeyboardInterrupt, pytest.fail.Exception):
+    except KeyboardInterrupt, pytest.fail.Exception:
         passed = False
     finally:
         for timer, _, _ in limits:

@@ -105,7 +105,7 @@ class Member:
                 return []
             server.suspend()  # so that it starts no further process
             return [server, *server.children(recursive=True)]
-        except (FileNotFoundError, ValueError, psutil.NoSuchProcess):
+        except FileNotFoundError, ValueError, psutil.NoSuchProcess:
             return []
 
 

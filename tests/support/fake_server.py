@@ -72,7 +72,7 @@ class FakeServer:
                         payload = json.dumps(reply).encode()
                         reply = b"%d\n%b\n" % (len(payload), payload)
                     connection.sendall(reply)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return
 
     def hang_up(self) -> None:

@@ -90,7 +90,7 @@ def numeric(address: str) -> list[Target]:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         socket.inet_pton(family, host)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [Target(family, (host, port))]
 

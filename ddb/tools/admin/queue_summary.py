@@ -65,7 +65,7 @@ def summaries(client: Client, queues: Mapping[str, str]) -> list[Summary]:
     """Summarise the `queues`, which are given as names with their prefixes."""
     try:
         replies = ask(client, {name: {"op": "work_status", "queue": name} for name in queues})
-    except (BadRequest, Overloaded):
+    except BadRequest, Overloaded:
         replies = _counted(client, queues)
     return [
         Summary(

@@ -314,7 +314,7 @@ def with_ports(servers: str, look_up_s: float = 0.0) -> str:
             try:
                 with looking_up(completed[-1].removeprefix(OF_REGISTRY)) as found:
                     found.result(look_up_s)
-            except (OSError, UnicodeError):
+            except OSError, UnicodeError:
                 host = server.strip().removeprefix(OF_REGISTRY)
                 raise UsageError(f"The host name {host!r} does not resolve. Check it, or use an IP address.") from None
     return ",".join(completed)

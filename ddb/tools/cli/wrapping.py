@@ -86,7 +86,7 @@ def start(words: Sequence[str], **options: Any) -> Popen[bytes]:
     for path in _candidates(words[0]) if IS_UNIX else ():
         try:
             return Popen(words, executable=path, close_fds=False, **options)
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             continue  # the file isn't executable, or its interpreter is missing
         except OSError as error:
             if error.errno != errno.ENOEXEC or _is_binary(path):

@@ -65,7 +65,7 @@ async def _check_rights(db: Client) -> None:
         # This writes nothing: without conditions, the `else` branch never runs. But the cluster still checks the rights
         # for it.
         await db.txn(else_={"op": "put", "key": ROOT, "value": None}, timeout_s=PROBE_EVERY_S)
-    except (Unauthorized, Forbidden):
+    except Unauthorized, Forbidden:
         raise
     except DdbError:
         pass  # `_follow` logs that the cluster is unreachable

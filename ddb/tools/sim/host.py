@@ -270,7 +270,7 @@ class Host:
         except Crash as crash:
             self.on_exit(self, crash)
             return
-        except (DdbError, OSError):
+        except DdbError, OSError:
             pass
         self._forget(power=False)
         self.disk.restart(self.rng)

@@ -40,7 +40,7 @@ class Listener:
         """Pass `request` to the service. A real server only logs a bug in a handler, but a simulation must fail."""
         try:
             self._service.request(request, responder)
-        except (DdbError, OSError, InvariantError, Fatal):
+        except DdbError, OSError, InvariantError, Fatal:
             raise
         except Exception as bug:
             self.host.post(_raise, bug)

@@ -64,7 +64,7 @@ def exchange(address: str, message: Json, timeout_s: float) -> Json:
         with socket.create_connection((host, port), timeout_s) as peer, peer.makefile("rw", encoding="utf-8") as stream:
             print(json.dumps(message), file=stream, flush=True)
             return json.loads(stream.readline())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return refusal("timeout", f"{address} did not answer. It may have done the request.")
 
 
@@ -407,7 +407,7 @@ class Connection(socketserver.StreamRequestHandler):
         try:
             request = json.loads(line)
             valid = all(isinstance(request[name], kind) for name, kind in service.operations[request["op"]].items())
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             valid = False
         if not valid:
             return refusal("bad_request", f"Send one of {', '.join(service.operations)} as JSON, with all its fields.")

@@ -45,7 +45,7 @@ class Clocks:
             with open(_path, encoding="ascii") as file:
                 off_s, rate = (float(word) for word in file.read().split())
             return off_s, rate
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return self._set[3:]  # the file is missing or invalid, so keep the current settings
 
     def monotonic(self) -> float:

@@ -167,7 +167,7 @@ class Replicated(Generic[S]):
         is_watched = budget.earn() and copy.is_watched
         try:
             after = self._try_out(copy, name, text, is_watched)
-        except (BadRequest, TooLarge):
+        except BadRequest, TooLarge:
             budget.lift()
             # Another program's latest calls may make this one valid.
             if may_be_outdated and (await self._log.tip()).end.call_rev != tip.end.call_rev:

@@ -173,7 +173,7 @@ class CallLog:
         try:
             fields = {name: head.value[name] for name in Head._fields}  # a later release may add more
             return Tip(Head(**fields), head.rev, End(int(count.value), count.rev, page.rev))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise self._damaged() from None
 
     async def load(self, head: Head, tip: Tip) -> Contents | None:
@@ -184,7 +184,7 @@ class CallLog:
         items, _ = await self._support.read(self._calls_prefix(head.epoch), self.timeout_s)
         try:
             calls = _calls_of(sorted((item for item in items if item.rev <= tip.end.rev), key=call_order))
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             raise self._damaged() from None
         if snapshot.digest == head.digest and head.calls + len(calls) == tip.end.calls:
             return Contents(snapshot, calls)

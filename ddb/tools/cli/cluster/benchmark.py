@@ -228,7 +228,7 @@ class Load:
                     figures.errors[json.loads(reply)["error"]] += 1
                 if time.perf_counter() >= end_at:  # checked last, so that even a very slow run measures one request
                     break
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise DdbError(f"Received an invalid response from {address}. Is it a ddb server?") from None
         finally:
             writer.close()

@@ -117,7 +117,7 @@ def _lock(file: BinaryIO) -> bool:
             windows = importlib.import_module("msvcrt")
             file.seek(0)  # msvcrt locks bytes from the current position on
             windows.locking(file.fileno(), windows.LK_NBLCK, 1)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 
@@ -204,7 +204,7 @@ class Exporter:
                 lines = [_copied(c) if "value" in c else deleted(c["key"]) for c in changes]
                 self._write(out, lines)
                 self._show(f"{plural(self.sums.keys, 'key')}, {plural(self.sums.changes, 'concurrent change')}")
-        except (Compacted, BadRequest):  # a node without history answers BadRequest
+        except Compacted, BadRequest:  # a node without history answers BadRequest
             return False
         return True
 
@@ -232,7 +232,7 @@ class Exporter:
         prefix = self._range.get("prefix", "")
         try:
             ask_about_the_past(self._client, {"op": "history", "prefix": prefix, "from": about["from"] + 1, "limit": 1})
-        except (Compacted, BadRequest):
+        except Compacted, BadRequest:
             complain("The interrupted export is too old to resume. Starting over.")
             file.truncate(0)
             return False

@@ -147,7 +147,7 @@ def _fits_a_batch(line: bytes) -> bool:
     if line.count(b"[") + line.count(b"{") > strict_json.DEPTH_MAX - 2:
         try:
             strict_json.decode_value(b"[[%b]]" % line)
-        except (BadRequest, TooLarge):
+        except BadRequest, TooLarge:
             return False
     return True
 
@@ -305,7 +305,7 @@ class Importer:
                 return None
             place = Place(kept["bytes"], kept["lines"], kept["crc"])
             session = int(kept["session"])
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
+        except FileNotFoundError, ValueError, KeyError, TypeError:
             return None
         if self._restart:
             return session

@@ -272,7 +272,7 @@ def _clock(at_ms: int) -> str:
     """Format a timestamp from the leader's clock in this machine's time zone."""
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000)) + f".{at_ms % 1000:03}"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return str(at_ms)
 
 

@@ -348,7 +348,7 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
                 sent_at = time.monotonic()
                 try:
                     rev = _send(client, step)
-                except (TooLarge, BadRequest):
+                except TooLarge, BadRequest:
                     # A cluster that is not upgraded takes less, and a deeply nested value fits into no transaction.
                     if len(step) == 1:
                         raise
@@ -368,7 +368,7 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
                         made += _write(client, late, skips_changed=True, corrects=False)
                     keys_max = min(2 * keys_max, OPERATIONS_MAX)
                     left = left[left.index(step[-1]) + 1 :]
-    except (DdbError, KeyboardInterrupt):
+    except DdbError, KeyboardInterrupt:
         if made:
             complain(f"The undo was partly applied (revision {_written(made)}). To finish, run the same command again.")
         raise

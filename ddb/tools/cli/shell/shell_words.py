@@ -115,6 +115,6 @@ def _end_of_json(line: str, start: int) -> int | None:
         if not line[error.pos :].strip():
             raise Unfinished("bracket") from None
         return None
-    except (ValueError, RecursionError):  # a number is too long, or the nesting too deep
+    except ValueError, RecursionError:  # a number is too long, or the nesting too deep
         return None
     return None if line[end : end + 1].strip() else end

@@ -35,7 +35,7 @@ def decode(line):
     """Return the JSON object in a line, or None."""
     try:
         message = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return message if isinstance(message, dict) else None
 

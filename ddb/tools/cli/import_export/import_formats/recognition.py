@@ -73,7 +73,7 @@ def _object_in(line: bytes) -> dict[str, Any]:
     """The JSON object in `line`, or an empty one."""
     try:
         found = json.loads(line.decode()) if line.startswith(b"{") else {}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return dict(found)
 
