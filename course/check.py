@@ -63,7 +63,7 @@ def speaks_raft(program: str) -> bool:
     return Runner(program, "3.0").run(probes.has_terms) is None  # if the program fails, the check will tell how
 
 
-def run(program: str, version: str, groups: Groups, seeds: Sequence[int] = SEEDS) -> Generator[Result, None, None]:
+def run(program: str, version: str, groups: Groups, seeds: Sequence[int] = SEEDS) -> Generator[Result]:
     """The results in the order of `groups`. Closing the generator ends the scenarios that still run."""
     return all_results(Runner(program, version, seeds), groups)
 

@@ -15,7 +15,7 @@ class BullyPeers(Peers):
     requests: ClassVar = {"alive": {}, "append": {"leader": str, "start": int, "entries": list, "committed": int}}
     replies: ClassVar = {"append": {"length": int}, "status": {"role": str, "last": int, "commit": int}}
 
-    def __enter__(self) -> "BullyPeers":
+    def __enter__(self) -> BullyPeers:
         self.hear(lambda request: request["op"] == "alive", "n3")
         return super().__enter__()
 

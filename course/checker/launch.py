@@ -18,7 +18,7 @@ from pathlib import Path
 THREAD_HAS_CRASHED = "A thread crashed.\n"
 
 
-def crash_report(crash: "threading.ExceptHookArgs") -> bytes:
+def crash_report(crash: threading.ExceptHookArgs) -> bytes:
     """Return a thread's traceback as one block, so that it can't interleave with that of another crashing thread."""
     import traceback  # imported lazily to keep node startup fast
 

@@ -17,7 +17,7 @@ from course.checker.cluster import NOTHING_DONE, get, incr, leader_in, put
 from course.checker.differences import difference
 from course.checker.inspected import Inspected
 from course.checker.network import Held, Network
-from course.checker.processes import NAMES, Found
+from course.checker.processes import NAMES
 from course.checker.raft_messages import Fields, as_append, missing_field
 from course.checker.story import (
     CLIENT,
@@ -294,7 +294,7 @@ class Peers(Inspected):
         if stuck := self.stuck_node():
             raise Wrong(stuck)
 
-    def wait(self, find: Callable[[], Found | None], otherwise: str) -> Found:
+    def wait[Found](self, find: Callable[[], Found | None], otherwise: str) -> Found:
         """Wait until `find` returns a truthy value, and return it. On timeout, fail with the message `otherwise`."""
         began_at = time.monotonic()
 

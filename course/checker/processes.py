@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import cached_property
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from course.checker.disk import Disk
 from course.checker.machine import DDB, Machine, Process, RealMachine
@@ -25,8 +25,6 @@ TRACEBACK_S = 3.0  # a crashing thread closes its connection first and prints it
 REPLY_S = 10.0
 POLL_S = 0.03
 POLL_S_MAX = 0.2  # the polling interval grows up to this limit during a long wait
-
-Found = TypeVar("Found")
 
 
 class Processes:
@@ -203,7 +201,7 @@ class Processes:
         """Parse a line from a process as a reply. Return None if it isn't a JSON object."""
         return _as_message(line)
 
-    def poll(self, find: Callable[[], Found | None], limit_s: float) -> Found | None:
+    def poll[Found](self, find: Callable[[], Found | None], limit_s: float) -> Found | None:
         """Call `find` until it returns a truthy value, and return that value. Return None after `limit_s`."""
         began_at = time.monotonic()
         while not (found := find()):

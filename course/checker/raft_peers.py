@@ -17,7 +17,7 @@ from course.checker.differences import flaw_in_request
 from course.checker.disk import Disk
 from course.checker.machine import NODE_COUNT
 from course.checker.peers import KEY, SOON_S, WAIT_S, Filter, Peer, Peers, everything, nothing
-from course.checker.processes import NAMES, NEW_NAMES, Found
+from course.checker.processes import NAMES, NEW_NAMES
 from course.checker.raft_messages import (
     NO_PRE_VOTE,
     REPLIES,
@@ -221,7 +221,7 @@ class RaftPeers(Peers):
         reply = super().offer(request)
         return reply and self.undisturbed(reply)
 
-    def settle(self, find: Callable[[], Found | None], limit_s: float = SOON_S) -> Found | None:
+    def settle[Found](self, find: Callable[[], Found | None], limit_s: float = SOON_S) -> Found | None:
         """Like `poll`, but keep sending the node heartbeats, so that even a short election timer doesn't expire.
 
         The heartbeats fail the consistency check, so they can't change the node's log or hide a mistake.

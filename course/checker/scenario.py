@@ -154,7 +154,7 @@ class Outcome:
     has_started: bool = True  # whether every process responded before the first step
 
     @classmethod
-    def unjudged(cls, scenario: Scenario, reason: str) -> "Outcome":
+    def unjudged(cls, scenario: Scenario, reason: str) -> Outcome:
         """Return an outcome for a run in which the checker couldn't tell whether the program follows the rule."""
         return cls(Failure(scenario, [], reason, is_judged=False))
 

@@ -53,7 +53,7 @@ class Recorder:
         self._printed: dict[str, str] = {}
 
     @classmethod
-    def of(cls, cluster: SimulatedCluster, tracer: Tracer | None = None) -> "Recorder":
+    def of(cls, cluster: SimulatedCluster, tracer: Tracer | None = None) -> Recorder:
         """A recorder that follows the trace of a cluster."""
         recorder = cls(cluster.machine, Logs())
         recorder.tracer = tracer

@@ -32,7 +32,7 @@ from bisect import bisect_right
 from collections.abc import Mapping
 from operator import itemgetter
 from types import BuiltinMethodType, FrameType, FunctionType, MethodType, MethodWrapperType
-from typing import Any, TypeVar
+from typing import Any
 
 from course.checker.interleaving import thread_name
 from course.checker.threads import describe
@@ -52,8 +52,6 @@ WORK_OF_A_CHANGE = 20
 LINES_PER_OBJECT = 10  # between two comparisons of all objects, which find the changes that no hook has announced
 TOO_SLOW = "The program does too much computation for its values to be recorded."
 TOO_LONG = "The run is too long to record any more values."
-
-Value = TypeVar("Value")
 
 
 class _Process:
@@ -150,7 +148,7 @@ class Tracer:
                 call.touched[call.module] = None
             self._finish_line(call)
 
-    def bind(self, label: str, value: Value) -> Value:
+    def bind[Value](self, label: str, value: Value) -> Value:
         """An expression is returned, or assigned with `:=`."""
         if call := self._calls.get(id(sys._getframe(1))):
             self._assign(call, label, value)
@@ -165,7 +163,7 @@ class Tracer:
                 call.touched[call.module] = None
             self._finish_line(call)
 
-    def touch(self, value: Value) -> Value:
+    def touch[Value](self, value: Value) -> Value:
         """The statement may change this object."""
         if (call := self._call_around(sys._getframe(1))) and (copy := call.mirror.copies.get(id(value))):
             self._switch_to(call)
@@ -179,7 +177,7 @@ class Tracer:
                 parts = [copy.parts[f".{name}"]] if f".{name}" in copy.parts else copy.parts.values()
                 call.touched.update((part, None) for part in parts if type(part) is Copy)
 
-    def look_up(self, value: Value) -> Value:
+    def look_up[Value](self, value: Value) -> Value:
         """Even reading an item changes a `defaultdict`."""
         return value if type(value) is dict or type(value) is list else self.touch(value)
 
@@ -197,7 +195,7 @@ class Tracer:
                     call.touched.update((part, None) for part in copy.parts.values() if type(part) is Copy)
         return value
 
-    def argument(self, value: Value) -> Value:
+    def argument[Value](self, value: Value) -> Value:
         """A function such as `setattr` or `heappush` changes its first argument."""
         call = self._call_around(sys._getframe(1))
         return self.touch(value) if call and call.calls_library else value

@@ -27,7 +27,7 @@ class Result:
     failure: Failure | None
     record: Record
     unsimulated: str | None = None  # what the program has used so far that the simulation lacks
-    further_misses: Sequence["Result"] = ()  # of the first budget that has failed: the others that have
+    further_misses: Sequence[Result] = ()  # of the first budget that has failed: the others that have
 
     @property
     def name(self) -> str:
@@ -35,7 +35,7 @@ class Result:
         return self.record.alias or self.scenario.__name__
 
 
-Results = Generator[Result, None, None]  # closing one ends the scenarios that still run
+Results = Generator[Result]  # closing one ends the scenarios that still run
 
 
 def is_stage(heading: str) -> bool:

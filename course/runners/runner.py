@@ -21,7 +21,7 @@ REAL_AT_ONCE = 8  # their processes mostly wait
 DDB_AT_ONCE = 2
 ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
-Results = Generator[tuple[Scenario, Failure | None], None, None]
+Results = Generator[tuple[Scenario, Failure | None]]
 
 
 def needs_simulation(scenario: Scenario) -> bool:

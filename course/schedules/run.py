@@ -45,7 +45,7 @@ class Job:
     recovery_s: float = RECOVERY_S
     wants_story: bool = False
 
-    def __call__(self, directory: Path) -> "Report":
+    def __call__(self, directory: Path) -> Report:
         run = Run(self, directory)
         self.scenario(run)
         trace = run.cluster.trace

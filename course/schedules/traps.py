@@ -5,7 +5,6 @@ line, and a `Mishap` when a matching message is sent.
 """
 
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 from course.schedules.actions import Mishap, Pause
 from course.simulation.scheduler import scheduler
@@ -13,7 +12,6 @@ from course.simulation.scheduler import scheduler
 SLACK_S = 0.02  # in a shrunk run, a trigger may occur this much earlier than it originally did
 INSTANT_S = 1e-5
 
-Trap = TypeVar("Trap", Pause, Mishap)
 
 Offer = Callable[[float], object]
 """A callback that sets a trap for the current occasion.
@@ -23,7 +21,7 @@ the trap at the same point.
 """
 
 
-class Traps(Generic[Trap]):
+class Traps[Trap: (Pause, Mishap)]:
     """Holds the traps that haven't been triggered yet, keyed by the occasion that triggers them."""
 
     def __init__(self) -> None:

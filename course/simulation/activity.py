@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from course.simulation.program import Line, is_of_program
 from course.simulation.scheduler import Owner, Task, scheduler
@@ -22,8 +22,6 @@ from course.simulation.scheduler import Owner, Task, scheduler
 LONG_HOLD_S = 0.05
 TEXT_MAX = 24  # the maximum number of characters shown for an argument or a value
 KEYS_MAX = 4
-
-Value = TypeVar("Value")
 
 
 class _Text(str):
@@ -119,7 +117,7 @@ def end() -> None:
         own.ended[job.function, job.argument] = job
 
 
-def see(source: str, value: Value) -> Value:
+def see[Value](source: str, value: Value) -> Value:
     """Record the value of one operand in a `wait_for` condition, and return the value unchanged."""
     if wait := waits.get(scheduler.current):
         kind = type(value)  # to save time, immutable values are formatted later, only if needed
@@ -142,7 +140,7 @@ def _shown(value: Any, is_key: bool = False) -> object:
     return "an object"
 
 
-def wait_for(self: threading.Condition, predicate: Callable[[], Value], timeout: float | None = None) -> Value:
+def wait_for[Value](self: threading.Condition, predicate: Callable[[], Value], timeout: float | None = None) -> Value:
     """Behave exactly like `Condition.wait_for`, but also record the wait."""
     task, caller = scheduler.current, sys._getframe(1)
     if not is_of_program(caller):

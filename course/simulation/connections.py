@@ -25,7 +25,7 @@ FIRST_FREE_PORT = 40_000
 class Packet:
     """Bytes in flight from an endpoint to its peer."""
 
-    start: "End"
+    start: End
     data: bytes
     due_at: float
     then: Callable[[], object] | None

@@ -33,7 +33,7 @@ _real_chdir, _real_print = os.chdir, print
 _environ: Any = os.environ
 _environb: Any = os.environb  # `environ` and `environb` share one underlying dictionary
 _first_environment = _environ._data
-_entered: "Process | None" = None  # the process that ran most recently
+_entered: Process | None = None  # the process that ran most recently
 
 
 class Process(Owner):
@@ -49,7 +49,7 @@ class Process(Owner):
         arguments: Sequence[str],
         directory: Path,
         write: Callable[[bytes], object],
-        excepthook: Callable[["threading.ExceptHookArgs"], object],
+        excepthook: Callable[[threading.ExceptHookArgs], object],
         seed: object,
     ) -> None:
         super().__init__(name, seed)

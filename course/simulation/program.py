@@ -58,7 +58,7 @@ class Line(NamedTuple):
     number: int
 
     @classmethod
-    def of(cls, frame: FrameType) -> "Line":
+    def of(cls, frame: FrameType) -> Line:
         """Return the line that a frame is executing."""
         return cls(frame.f_code.co_filename, frame.f_code.co_name, frame.f_lineno or frame.f_code.co_firstlineno)
 

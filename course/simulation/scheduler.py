@@ -24,13 +24,12 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from math import inf
 from types import FrameType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 OVERSLEEP_S = 1e-6  # added to every timeout, so that rounding errors never make it seem to expire early
 JITTER = 0.01  # a process's timers fire late by up to this fraction of their duration
 JITTERED_S_MAX = 1.0  # a longer timer gets only as much jitter as a timer of this duration
 
-Found = TypeVar("Found")
 
 _start_real_thread, _real_lock = _thread.start_new_thread, _thread.allocate_lock
 
@@ -166,7 +165,7 @@ class Scheduler:
 
     # --- waiting -------------------------------------------------------------------------------------------------
 
-    def wait(
+    def wait[Found](
         self, find: Callable[[], Found], timeout_s: float | None, *queues: list[Task], by_own_clock: bool = True
     ) -> Found:
         """Wait until `find` returns a truthy value or the timeout expires, and return the last result of `find`.

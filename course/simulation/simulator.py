@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from course.simulation.worker import Died
 
@@ -19,8 +19,6 @@ PYTHON = ["/bin/sh", "-c", 'exec "$0" "$@"', sys.executable]
 
 The debugger would otherwise attach to the process and add its own threads and sockets.
 """
-
-Result = TypeVar("Result")
 
 
 class Simulator:
@@ -44,7 +42,7 @@ class Simulator:
         assert self._worker.stdin and self._worker.stdout
         self._jobs, self._outcomes = self._worker.stdin, self._worker.stdout
 
-    def run(self, work: Callable[[Path], Result], seed: int = 0) -> Result:
+    def run[Result](self, work: Callable[[Path], Result], seed: int = 0) -> Result:
         """Start a new run whose first task calls `work` with an empty directory, and return the result.
 
         Both `work` and its result must be picklable. Raises Unsimulated or Died.

@@ -60,7 +60,7 @@ class Socket:
     def listen(self, backlog: int = 0) -> None:
         network.listeners[self.end.port] = self.end
 
-    def accept(self) -> tuple["Socket", tuple[str, int]]:
+    def accept(self) -> tuple[Socket, tuple[str, int]]:
         self._wait(self.timeout)
         if not self.end.backlog:
             raise _error(errno.EINVAL)

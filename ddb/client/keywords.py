@@ -12,15 +12,12 @@ import functools
 import inspect
 import re
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ddb.protocol import hints
 
-F = TypeVar("F", bound=Callable[..., Any])
-C = TypeVar("C", bound=type)
 
-
-def explains_keywords(thing: F) -> F:
+def explains_keywords[F: Callable[..., Any]](thing: F) -> F:
     """Make a function name its keywords if it gets an unknown one. For a class, do that for each of its own public
     methods that takes a time."""
     if not inspect.isclass(thing):
@@ -71,7 +68,7 @@ def _refuse_unknown(function: Callable[..., Any], given: Collection[str]) -> Non
             raise TypeError(f"{wrong} It takes {', '.join(known)}.{advice}") from None
 
 
-def explains_attributes(cls: C) -> C:
+def explains_attributes[C: type](cls: C) -> C:
     """Make a class add a hint to its AttributeError for a method of another library, such as `db.set`. Type checkers
     don't see this `__getattr__`, so they still report every wrong name.
 

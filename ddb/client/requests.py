@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Literal, Protocol, TypedDict, TypeVar
+from typing import Any, Final, Literal, Protocol, TypedDict
 
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
 from ddb.protocol.phrases import LEASE_GRANT
 
-T = TypeVar("T")
 IN_PYTHON: Final = {
     "`if`": "`if_`",
     "`else`": "`else_`",
@@ -169,7 +168,7 @@ def _conditions(if_: Conditions) -> Any:
     return to_wire(if_ if isinstance(if_, Mapping) else listed(if_, 'A condition is an object like {"rev": 12}'))
 
 
-def listed(given: Iterable[T], wanted: str) -> list[T]:
+def listed[T](given: Iterable[T], wanted: str) -> list[T]:
     """Convert `given` to a list. Raises BadRequest, beginning with the words `wanted`, if it is a string, a mapping, or
     not iterable."""
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):

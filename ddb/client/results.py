@@ -6,13 +6,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, Self, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Self
 
 from ddb.client.values import from_reply, from_wire
 from ddb.errors import BadFrame
 from ddb.protocol.operations import Action, properties
 
-T = TypeVar("T")
 Kind = Literal["put", "delete"]
 KINDS: Final[Mapping[str, Kind]] = {"put": "put", "delete": "delete"}
 
@@ -191,7 +190,7 @@ class Columns(NamedTuple):
 # ------------------------------------------------------- reading replies
 
 
-def read(request: Mapping[str, Any], reading: Callable[[dict[str, Any]], T], reply: dict[str, Any]) -> T:
+def read[T](request: Mapping[str, Any], reading: Callable[[dict[str, Any]], T], reply: dict[str, Any]) -> T:
     """Read the successful `reply` to `request`. Raises BadFrame if it is not what the protocol promises."""
     try:
         return reading(reply)

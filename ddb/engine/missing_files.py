@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ddb.errors import DdbError
 from ddb.protocol.phrases import WIPED
@@ -48,9 +48,6 @@ class Closable(Protocol):
     """A node, as far as a restart needs it."""
 
     def close(self) -> None: ...
-
-
-N = TypeVar("N", bound=Closable)
 
 
 class MissingFiles:
@@ -192,7 +189,7 @@ class MissingFiles:
             if self.has_failed or not self.will_restart:
                 self._let_go([*self._held])
 
-    def restart(self, start: Callable[[Disk], N]) -> N:
+    def restart[N: Closable](self, start: Callable[[Disk], N]) -> N:
         """Return the next node, which `start` opens on the given disk. If files vanish meanwhile, write them again, and
         start over."""
         is_retry = False

@@ -16,7 +16,7 @@ import socket
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, Self, TypeVar, Unpack
+from typing import Final, Self, Unpack
 
 from ddb.client.keywords import explains_keywords
 from ddb.errors import BadRequest, StartupError
@@ -38,7 +38,6 @@ IN_USE: Final = (
 )
 NOTICE_S: Final = 1.0  # the longest that a node takes to notice that its parent program has ended
 
-P = TypeVar("P", bound="_ServerProcess")
 
 # The servers that were started and not stopped. This reference keeps a server running even if the program drops its
 # handle.
@@ -230,7 +229,9 @@ def start_registry(
     return _launch(RegistryProcess, directory, flags, host, timeout_s)
 
 
-def _launch(kind: type[P], directory: Path, flags: list[str], host: str, timeout_s: float, join: str = "") -> P:
+def _launch[P: _ServerProcess](
+    kind: type[P], directory: Path, flags: list[str], host: str, timeout_s: float, join: str = ""
+) -> P:
     """Start a node or a registry with `flags`, and wait until it is up. If the flags have no port, it gets the port
     that it had last time, or else a free one."""
     if not IS_UNIX:

@@ -24,7 +24,7 @@ import socket
 from collections import deque
 from collections.abc import Iterator
 from itertools import chain
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 from ddb.errors import BadFrame, BadRequest, DdbError, Fatal, InvariantError, Overloaded, Unauthorized
@@ -73,7 +73,7 @@ UNCOUNTED_BYTES: Final = 16 << 10
 
 Parser = FrameBuffer | LineBuffer | HttpParser
 
-Responder: TypeAlias = BaseResponder["ClientConnection"]
+type Responder = BaseResponder[ClientConnection]
 """The responder that a service gets, in any dialect."""
 
 

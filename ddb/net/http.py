@@ -21,7 +21,7 @@ from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
 from ipaddress import ip_address
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 from urllib.parse import parse_qsl, quote_from_bytes
 
 from ddb.errors import DdbError, Forbidden
@@ -105,8 +105,7 @@ class Response:
 # ---------------------------------------------------------- bytes to requests
 
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 
 class HttpParser:

@@ -17,7 +17,7 @@ import resource
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 from weakref import WeakSet
 
 from ddb.net.connection import RECV_BYTES
@@ -86,10 +86,7 @@ class Accounted(Protocol):
         """Close the connection now. It must then call `Limiter.remove`."""
 
 
-C = TypeVar("C", bound=Accounted)
-
-
-class Limiter(Generic[C]):
+class Limiter[C: Accounted]:
     """The open connections of one server, and the memory that they hold together."""
 
     def __init__(self, limits: Limits, now: Callable[[], float]) -> None:

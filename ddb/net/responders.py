@@ -12,7 +12,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from ddb.errors import BadRequest, DdbError, Fatal, Internal, InvariantError
 from ddb.net import dialects, http, http_api
@@ -69,10 +69,7 @@ class Origin(Output, Protocol):
         """Take no more requests, and close after the last reply."""
 
 
-C = TypeVar("C", bound=Origin)
-
-
-class BaseResponder(Generic[C]):
+class BaseResponder[C: Origin]:
     """The state of one request, and the behaviour that all dialects share."""
 
     __slots__ = ("added", "begin_by", "connection", "out", "reply_by", "reply_by_max", "request_bytes", "tally")
@@ -142,7 +139,7 @@ class BaseResponder(Generic[C]):
         return stream
 
 
-class FrameResponder(BaseResponder[C]):
+class FrameResponder[C: Origin](BaseResponder[C]):
     """Answers one frame with a frame."""
 
     __slots__ = ()
@@ -160,7 +157,7 @@ class FrameResponder(BaseResponder[C]):
             self.connection.replied(len(out))
 
 
-class LineResponder(BaseResponder[C]):
+class LineResponder[C: Origin](BaseResponder[C]):
     """Answers one line of JSON or of words with a line of JSON."""
 
     __slots__ = ("_is_words",)
@@ -197,7 +194,7 @@ class LineResponder(BaseResponder[C]):
             self._finish(self._counted(body) + b"\n")
 
 
-class HttpResponder(BaseResponder[C]):
+class HttpResponder[C: Origin](BaseResponder[C]):
     """Answers one HTTP request."""
 
     __slots__ = ("_ignored", "_operation", "message", "show")
@@ -278,7 +275,7 @@ class HttpResponder(BaseResponder[C]):
             self._finish(http.render(response, self.message) + more)
 
 
-def attempt(work: Callable[[], object], waiter: BaseResponder[C]) -> None:
+def attempt[C: Origin](work: Callable[[], object], waiter: BaseResponder[C]) -> None:
     """Call `work`, and fail the request of `waiter` if it raises. Errors that must end the process are raised again."""
     try:
         work()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final, TypeVar, dataclass_transform
+from typing import Any, Final, dataclass_transform
 
 from ddb.protocol.grammar import Command
 
@@ -24,11 +24,8 @@ Digest = tuple[int, int, bool]
 compare digests to notice corrupt data (replica/digests.py)."""
 
 
-_T = TypeVar("_T")
-
-
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def _immutable(cls: type[_T]) -> type[_T]:
+def _immutable[T](cls: type[T]) -> type[T]:
     """Make `cls` a dataclass that the type checker treats as frozen. Nothing enforces that at run time, because
     `frozen=True` makes creating an instance four times as slow."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

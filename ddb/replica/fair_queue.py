@@ -15,14 +15,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Generic, TypeVar
 
 from ddb.util.turn_order import turn_order
 
-T = TypeVar("T")
 
-
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """Requests that wait for the turn of their connection."""
 
     def __init__(self, cost: Callable[[T], int] = lambda request: 1) -> None:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb.errors import CorruptStore, ReadOnly, StartupError
 from ddb.state.history import Extract
@@ -33,7 +33,6 @@ from ddb.util.terminal import DETAIL
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 KEYS_AT_ONCE: Final = 512  # the worker writes this many keys, and then pauses so that the event loop can run
 RUN_KEYS: Final = 2048  # the worker sorts this many keys, in under a millisecond, and then pauses
@@ -247,7 +246,7 @@ class _Borrower:
         self._lend_space = lend_space
         self._is_loan_gone = False
 
-    def run(self, work: Callable[[], T], grows: bool) -> T:
+    def run[T](self, work: Callable[[], T], grows: bool) -> T:
         """Do `work`. Half of the ballast stays if it `grows` the file, or if another program takes what is lent."""
         file = self._file
         before_loan_bytes = -1

@@ -133,7 +133,7 @@ def execute_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) 
     return list(select_in(connection, sql, values))
 
 
-def select_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) -> Generator[Any, None, None]:
+def select_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) -> Generator[Any]:
     """Like `execute_in`, but it reads the rows one by one. Closing it ends the statement."""
     most = _variables_max(connection)
     for first in range(0, len(values), most):

@@ -7,12 +7,9 @@ request always went first, a batch might wait forever. So the two orders alterna
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def turn_order(turn: int, oldest_first: Iterable[T], cost: Callable[[T], int]) -> list[T]:
+def turn_order[T](turn: int, oldest_first: Iterable[T], cost: Callable[[T], int]) -> list[T]:
     """The order for turn number `turn`. Costs are rounded to a power of two, so similar requests keep their places."""
     if turn % 2:
         return sorted(oldest_first, key=lambda waiting: cost(waiting).bit_length())

@@ -12,7 +12,6 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -24,10 +23,8 @@ from tests.support.recording_clients import RecordingClients
 SEED = int(os.environ.get("DDB_TEST_FAULTS_SEED", "1"))
 HERE = Path(__file__).resolve().parent
 
-Case = TypeVar("Case")
 
-
-def cases(*every: Case, brief: int) -> list[Case]:
+def cases[Case](*every: Case, brief: int) -> list[Case]:
     """Return all the cases in a long run, and only the first `brief` cases otherwise."""
     return list(every if LONG else every[:brief])
 

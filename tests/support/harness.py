@@ -34,7 +34,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from ddb.errors import StartupError
 from ddb.local.child import Child
@@ -45,7 +45,6 @@ from tests.support.processes import Fork, environment
 if TYPE_CHECKING:
     from ddb.client.generated.client import Client
 
-T = TypeVar("T")
 
 PATIENCE_S = 30.0  # a generous timeout, which only serves to stop a test that hangs
 START_TIMEOUT_S = PATIENCE_S
@@ -55,7 +54,7 @@ LOOK_TIMEOUT_S = 3.0  # timeout for polling a node that may be hung; longer than
 _running: set[Server] = set()
 
 
-def wait(condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
+def wait[T](condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
     """Call `condition` until it returns a truthy value, and return that value.
 
     An OSError or a LookupError counts as "not yet". After `timeout_s`, raises an AssertionError that mentions `what`.
@@ -512,7 +511,7 @@ class Cluster:
         """Return the node called `name`."""
         return next(node for node in self.nodes if node.name == name)
 
-    def wait(self, condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
+    def wait[T](self, condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
         """Call this module's `wait` function."""
         return wait(condition, timeout_s, what)
 

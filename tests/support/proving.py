@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from hypothesis import settings
@@ -24,12 +24,10 @@ SEED = int(os.environ.get("DDB_TEST_PROOFS_SEED", "1"))
 settings.register_profile("ddb", max_examples=100 if LONG else 25, deadline=None, derandomize=not LONG)
 settings.load_profile("ddb")
 
-Size = TypeVar("Size")
-Test = TypeVar("Test", bound=Callable[..., Any])
 State = Callable[[str, object], None]  # the type of pytest's `record_property`, which takes a name and a value
 
 
-def size(brief: Size, long: Size) -> Size:
+def size[Size](brief: Size, long: Size) -> Size:
     """Return `brief` in the default run, and `long` in the long form."""
     return long if LONG else brief
 
@@ -52,7 +50,7 @@ def few(cases: Iterable[Any], brief: int = 1) -> list[Any]:
     ]
 
 
-def examples(long: int) -> Callable[[Test], Test]:
+def examples[Test: Callable[..., Any]](long: int) -> Callable[[Test], Test]:
     """Return a decorator that sets the number of examples for a property test.
 
     The test tries `long` examples in the long form, and a quarter as many in the default run.

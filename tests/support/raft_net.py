@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from ddb.config import Bounds, Timing
 from ddb.election import STRATEGIES
@@ -697,10 +697,7 @@ def append(net: Net, src: str, dst: str, prev: tuple[int, int], *batches: Batch)
     net.hand(Append(src, dst, net[src].term, *prev, 0, 0, batches))
 
 
-Kind = TypeVar("Kind", bound=RaftMessage)
-
-
-def take(net: Net, kind: type[Kind], dst: str | None = None) -> list[Kind]:
+def take[Kind: RaftMessage](net: Net, kind: type[Kind], dst: str | None = None) -> list[Kind]:
     """Remove the messages of type `kind` from the wire and return them, optionally only those addressed to `dst`."""
     taken = [m for m in net.wire if isinstance(m, kind) and dst in (None, m.dst)]
     net.wire = [m for m in net.wire if m not in taken]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 from ddb.client import requests, results
 from ddb.client.aio.core import Core
@@ -32,7 +32,6 @@ from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util import real_time as time
 from ddb.util.clock import now
 
-T = TypeVar("T")
 POLL_S: Final = 15.0  # a waiter rereads the recipe's keys this often, even if its watch reports nothing
 # A waiter retries for this long while the cluster does not answer, and then raises. It exceeds the default `ttl_s`.
 OUTAGE_S: Final = 15.0
@@ -197,7 +196,7 @@ class ExactlyOnceRecipe(Recipe):
     async def close(self) -> None:
         """Do nothing; the client owns and closes the sessions."""
 
-    async def _once(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
+    async def _once[T](self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
         """Apply the write `request` exactly once, and `read` the reply."""
         try:
             reply = await self._db.call_once(request)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb.client.generated.core import Core
 from ddb.client.generated.locks.barriers import Barrier, DoubleBarrier
@@ -33,8 +33,6 @@ from ddb.client.transport.servers import ClusterView, new_cluster_view
 from ddb.client.transport.timeouts import SECONDS_MAX, seconds
 from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 5.0  #: The default `timeout_s` of `connect`.
 MEMBERS_MAX: Final = 1 << 62  # a party is a semaphore whose limit is so high that no member ever waits
@@ -147,7 +145,7 @@ class Client(Core):
         """
         return Attempts(self, self.timeout_s if timeout_s is None else timeout_s)
 
-    def transact(self, function: Callable[[Attempt], T], *, timeout_s: float | None = None) -> T:
+    def transact[T](self, function: Callable[[Attempt], T], *, timeout_s: float | None = None) -> T:
         """Run `function` as a transaction and return its result.
 
         The function receives an `Attempt` and is retried if another client changes the data it read. Raises `Conflict`
@@ -385,7 +383,7 @@ class Client(Core):
         """
         return Once(self, name, every_s, retry, ttl_s, on_lost, overdue_s).run(job)
 
-    def replicated(
+    def replicated[T](
         self,
         name: str,
         cls: type[T],

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Mapping
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from ddb.client import requests, results
 from ddb.client.keywords import explains_keywords
@@ -32,9 +32,6 @@ from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
 from ddb.protocol.commands import SCAN_LIMIT_MAX, prefix_end
 
-T = TypeVar("T")
-Page = TypeVar("Page", ScanResult, Columns)
-
 
 @explains_keywords
 class Operations(Dictionary):
@@ -51,7 +48,7 @@ class Operations(Dictionary):
     ) -> dict[str, Any]:
         """Send `request`, and return the reply."""
 
-    def _ask(
+    def _ask[T](
         self,
         request: dict[str, Any],
         read: Callable[[dict[str, Any]], T],
@@ -214,7 +211,7 @@ class Operations(Dictionary):
             for item in page:
                 yield item
 
-    def _pages(
+    def _pages[Page: (ScanResult, Columns)](
         self, request: dict[str, Any], read: Callable[[dict[str, Any]], Page], timeout_s: float | None = None
     ) -> Iterator[Page]:
         """`read` each page of the scan `request`. `timeout_s` covers all of them. A page is fetched only when the

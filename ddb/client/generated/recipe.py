@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 from ddb.client import requests, results
 from ddb.client.generated.core import Core
@@ -35,7 +35,6 @@ from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util import real_time as time
 from ddb.util.clock import now
 
-T = TypeVar("T")
 POLL_S: Final = 15.0  # a waiter rereads the recipe's keys this often, even if its watch reports nothing
 # A waiter retries for this long while the cluster does not answer, and then raises. It exceeds the default `ttl_s`.
 OUTAGE_S: Final = 15.0
@@ -200,7 +199,7 @@ class ExactlyOnceRecipe(Recipe):
     def close(self) -> None:
         """Do nothing; the client owns and closes the sessions."""
 
-    def _once(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
+    def _once[T](self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
         """Apply the write `request` exactly once, and `read` the reply."""
         try:
             reply = self._db.call_once(request)

@@ -6,12 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from ddb.client.generated.core import Core
 from ddb.errors import DdbError
-
-T = TypeVar("T")
 
 
 class RecipeSupport:
@@ -49,7 +47,9 @@ class RecipeSupport:
         session's block or with `exactly_once`."""
         return self.connections.call(request, None, timeout_s, repeat=True)
 
-    def read_stale_at_leader(self, request: Mapping[str, Any], read: Callable[[dict[str, Any]], T]) -> T | None:
+    def read_stale_at_leader[T](
+        self, request: Mapping[str, Any], read: Callable[[dict[str, Any]], T]
+    ) -> T | None:
         """Send `request` to the leader as a stale read, and `read` the reply. The leader then need not ask a majority
         whether it still leads. Returns None if no leader is known, or if it does not serve the request soon."""
         leader = self.cluster.leader

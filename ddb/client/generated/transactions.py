@@ -21,7 +21,7 @@ import logging
 import marshal
 import random
 from collections.abc import Generator, Iterator, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
@@ -43,7 +43,6 @@ from ddb.util.plural import plural
 
 _log = logging.getLogger("ddb.client")
 _ADVISED_CALLS: Final = 1000  # the length of a pipeline that the manual recommends
-T = TypeVar("T")
 
 # After its first conflict, a transaction is retried at once. Later retries wait a random time, whose upper bound starts
 # at PAUSE_FIRST_S and doubles up to PAUSE_MAX_S.
@@ -53,7 +52,7 @@ MISSING: Final = object()
 """Stands for the value of a key that is not there."""
 
 
-class Later(Generic[T]):
+class Later[T]:
     """A placeholder for the result of a pipelined call, filled in when the pipeline is sent."""
 
     def __init__(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> None:
@@ -133,7 +132,7 @@ class Pipeline:
         """Buffer a `Client.txn` call."""
         return self._add(requests.txn(if_, then, else_), results.txn_result)
 
-    def _add(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> Later[T]:
+    def _add[T](self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> Later[T]:
         deferred.check(request)
         call = Later(request, read)
         self.calls.append(call)
@@ -464,7 +463,7 @@ class Attempts:
         __exit__ = __enter__
 
 
-def _attempts(db: Core, timeout_s: float) -> Generator[Attempt, None]:
+def _attempts(db: Core, timeout_s: float) -> Generator[Attempt]:
     """Attempts at a transaction, until one is committed. Raises Conflict after `timeout_s`."""
     timeout_s = seconds(timeout_s, "timeout_s")
     deadline_at = time.monotonic() + timeout_s

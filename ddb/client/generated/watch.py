@@ -398,7 +398,7 @@ class Feed:
             if not self.closed and (failure.late or reader is None or not reader.is_served):
                 self.cluster.missed(address, time.monotonic(), failure.late)
             self._failures[address] = Unreachable(f"The watch on {address} failed ({failure.reason}).")
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             self._failures[address] = Unreachable(f"{address} sent an invalid watch event.")
         except DdbError as error:
             if not (error.retry or isinstance(error, Compacted)):

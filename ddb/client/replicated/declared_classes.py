@@ -6,6 +6,7 @@ Annotations are searched and never evaluated. So a name that exists only for the
 
 from __future__ import annotations
 
+import annotationlib
 import builtins
 import collections
 import dataclasses
@@ -22,8 +23,6 @@ from contextlib import suppress
 from enum import Enum
 from types import CodeType
 from typing import Any, Final, NamedTuple, cast
-
-import annotationlib
 
 _NAME: Final = re.compile(r"([^\W\d][\w.]*)(\[)?")
 

@@ -18,9 +18,7 @@ from collections.abc import Callable
 from datetime import date
 from random import Random, getrandbits
 from types import FrameType, ModuleType
-from typing import Any, Final, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final, Self
 
 _CLOCKS: Final = ("time", "monotonic", "perf_counter", "process_time", "thread_time", "clock_gettime")
 _INPUTS: Final = {
@@ -119,7 +117,7 @@ def _is_handler(frame: FrameType, caller: FrameType | None) -> bool:
     return caller is not None and any(value is caller for value in values)
 
 
-def without_signals(work: Callable[[], T]) -> T:
+def without_signals[T](work: Callable[[], T]) -> T:
     """Run `work` where no signal handler can interrupt it. Python runs handlers only in the main thread, so the main
     thread hands the work to a helper thread and waits.
 

@@ -13,12 +13,10 @@ from __future__ import annotations
 
 import hashlib
 import traceback
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ddb.client.replicated.user_class import Outcome, ReplicatedClass
 from ddb.errors import BadRequest, TooLarge
-
-S = TypeVar("S")
 
 # A larger state takes longer to encode, so its checkpoints are further apart: one call for each STATE_BYTES_PER_CALL
 # bytes of state, but between CALLS_MIN and CALLS_MAX calls. A checkpoint comes sooner if the calls since the last one
@@ -45,7 +43,7 @@ class Snapshot(NamedTuple):
         return hashlib.sha256(self.text.encode(errors="replace")).hexdigest()
 
 
-class Copy(Generic[S]):
+class Copy[S]:
     """The `state` after the first `calls` calls. It starts from `snapshot`, which is then its latest checkpoint."""
 
     def __init__(self, kind: ReplicatedClass[S], snapshot: Snapshot) -> None:

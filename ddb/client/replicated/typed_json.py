@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 from ddb.client.replicated.attributes import attributes_of, set_attributes
@@ -35,8 +35,6 @@ from ddb.client.replicated.private_names import are_similar, with_current_names
 from ddb.client.replicated.sorted_sets import SortedFrozenSet, SortedSet, in_order
 from ddb.client.values import from_wire, to_wire
 from ddb.errors import WrongVersion
-
-T = TypeVar("T")
 
 _TYPED: Final = '["typed", '  # 5.1.0 wrote no space outside of strings, so none of its texts begins like this
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
@@ -235,7 +233,7 @@ class _Writer:
 DEFINED_AGAIN: Final = "for example when a notebook cell runs again, call `db.replicated` again with the new class."
 
 
-def _real(kind: type[T]) -> type[T]:
+def _real[T](kind: type[T]) -> type[T]:
     """`kind`, or the class for which it stands while a test has frozen the time with freezegun."""
     return kind.__bases__[0] if kind.__module__ == "freezegun.api" else kind
 

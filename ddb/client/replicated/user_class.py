@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from time import thread_time
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from ddb.client.replicated.attributes import attributes_of, by_name, set_attributes
 from ddb.client.replicated.declared_classes import Shape, calls_on_self, has_own_form
@@ -33,10 +33,6 @@ from ddb.client.replicated.typed_json import (
 )
 from ddb.errors import BadRequest, TooLarge
 
-S = TypeVar("S")
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
-
 TEXT_BYTES_MAX: Final = 8_000_000
 """A state or a call whose JSON is longer than this raises TooLarge. Escaping that text as a JSON string at most doubles
 it, so it still fits into one write."""
@@ -45,7 +41,7 @@ _CONTAINERS: Final = (dict, list, set, deque)
 _on_command: ContextVar[Callable[[], None] | None] = ContextVar("on_command", default=None)  # set during a read
 
 
-def command(method: F) -> F:
+def command[F: Callable[..., Any]](method: F) -> F:
     """Mark a method of a replicated class as modifying its state. `Replicated.call` runs it on every copy.
 
     Commands must be deterministic and free of side effects: no clocks, random numbers or I/O.
@@ -91,7 +87,7 @@ class Outcome(NamedTuple):
     error: Exception | None = None
 
 
-class ReplicatedClass(Generic[S]):
+class ReplicatedClass[S]:
     """Wraps the program's class `cls`, to run its commands and encode its state. Raises BadRequest if `cls` can't be
     replicated, for example because it has no commands.
 
@@ -295,7 +291,7 @@ class ReplicatedClass(Generic[S]):
             raise_if_from_signal(error)
             return Outcome(error=error)
 
-    def undisturbed(self, work: Callable[[], T]) -> T:
+    def undisturbed[T](self, work: Callable[[], T]) -> T:
         """Run `work`, which runs commands. If the class has `except` clauses, shield the work from signals. A command
         could otherwise swallow a handler's exception, and take a path that it takes in no other program."""
         return without_signals(work) if self._shape.catches_exceptions else work()

@@ -14,15 +14,12 @@ import itertools
 import logging
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 from ddb.client.runtime.owner import Owner
 from ddb.errors import BadRequest
 
 _log = logging.getLogger("ddb.client")
-E = TypeVar("E")
-F = TypeVar("F")
-P = ParamSpec("P")
 sleep = asyncio.sleep
 INTERRUPTS = (asyncio.CancelledError, KeyboardInterrupt)
 """The exceptions that can interrupt a call at any `await`."""
@@ -46,7 +43,7 @@ def share_thread(one: object, other: object) -> bool:
     return False
 
 
-def interrupt_safe_exit(leave: F) -> F:
+def interrupt_safe_exit[F](leave: F) -> F:
     """Mark an `__aexit__` that must run even if the program is interrupted just as the block ends. A task can be
     interrupted only at an `await`, so this decorator does nothing. The one in threads.py does real work."""
     return leave
@@ -215,7 +212,7 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-class Opening(Generic[E]):
+class Opening[E]:
     """The result of a call such as `db.watch()`. A program can await it (`watch = await db.watch()`), or use it
     directly (`async with db.watch() as watch`, or `async for event in db.watch()`)."""
 
@@ -240,7 +237,7 @@ class Opening(Generic[E]):
                 yield one
 
 
-def opening(work: Callable[P, Coroutine[Any, Any, E]]) -> Callable[P, Opening[E]]:
+def opening[**P, E](work: Callable[P, Coroutine[Any, Any, E]]) -> Callable[P, Opening[E]]:
     """Make an async method return an `Opening`, so that `async with` and `async for` need no extra `await`."""
 
     @functools.wraps(work)

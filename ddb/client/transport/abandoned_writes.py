@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from ddb.client.transport.call_state import CallState
 from ddb.client.transport.deadlines import Expiry
@@ -26,10 +25,8 @@ from ddb.errors import (
     Overloaded,
 )
 
-T = TypeVar("T")
 
-
-def leaving_nothing_behind(calls: Sequence[CallState], steps: Steps[T]) -> Steps[T]:
+def leaving_nothing_behind[T](calls: Sequence[CallState], steps: Steps[T]) -> Steps[T]:
     """Run the `steps` of `calls`, and then wait until their unanswered attempts have expired. If they are interrupted,
     record those attempts in `ClusterView.interrupted`, so that later writes wait for them."""
     first = calls[0]

@@ -29,7 +29,7 @@ import socket
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb import wire
 from ddb.client.runtime.owner import Owner
@@ -53,7 +53,6 @@ from ddb.protocol.operations import HEARTBEAT, properties
 from ddb.security.credentials import Credentials
 from ddb.util import real_time as time
 
-T = TypeVar("T")
 # The most connections that a client uses to one server. Further calls share them.
 LINKS_MAX: Final = 8
 _KEEPALIVE: Final = b'{"op":"lease_keepalive"'  # how a lease's renewal begins
@@ -514,7 +513,7 @@ class Connections:
                         f"Too many concurrent requests: this client is already waiting for {UNDER_WAY_MAX} replies."
                     ) from None
 
-    async def _drive(self, steps: Steps[T]) -> T:
+    async def _drive[T](self, steps: Steps[T]) -> T:
         """Carry out the `steps` of a call, and return its result."""
         answers: list[Answer] | None = None
         try:

@@ -23,7 +23,7 @@ import random
 import select
 import socket
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from ddb import wire
 from ddb.client.runtime.owner import Owner, renewed_after_fork
@@ -45,7 +45,6 @@ from ddb.util import real_time as time
 if TYPE_CHECKING:
     from ddb.client.transport.tls import Encryption
 
-T = TypeVar("T")
 REPLY_BYTES_MAX: Final = 1 << 30
 # The most idle connections that are kept open to one server. Any further one is closed after its call.
 IDLE_MAX: Final = 16
@@ -340,7 +339,7 @@ class Connections:
         self._forget(list(self.idle))
         self._rng.seed()
 
-    def _drive(self, steps: Steps[T]) -> T:
+    def _drive[T](self, steps: Steps[T]) -> T:
         """Carry out the `steps` of a call, and return its result."""
         answers: list[Answer] | None = None
         try:

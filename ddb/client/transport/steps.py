@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ddb import strict_json
 from ddb.client.requests import with_advice
 from ddb.client.transport.deadlines import Expiry
 from ddb.errors import BY_CODE, BadRequest, DdbError, Internal
 
-T = TypeVar("T")
 CLOSED: Final = "This client is closed; connect again."
 LATE: Final = "no answer in time"
 
@@ -82,7 +81,7 @@ def unconnected(reason: str, untrusted: bool = False) -> Failed:
 Answer = bytes | Failed | DdbError
 """The answer to one request: the reply's bytes, a `Failed` if none came, or the error of a refused handshake."""
 
-Steps = Generator[Exchange | Sleep, Any, T]
+type Steps[T] = Generator[Exchange | Sleep, Any, T]
 """A generator that yields steps, is sent their answers, and returns a result of type T."""
 
 Outcome = dict[str, Any] | DdbError

@@ -6,7 +6,7 @@ import argparse
 import contextlib
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb.client.bare import Sender
 from ddb.client.requests import next_page
@@ -14,7 +14,6 @@ from ddb.errors import Compacted, DdbError, Forbidden
 
 Request = dict[str, Any]
 Reply = dict[str, Any]
-T = TypeVar("T")
 
 _LIST_FIELDS: Final = {"scan": "items", "history": "changes", "lease_list": "leases"}
 """For each operation that answers in pages, the field of its reply that holds the results."""
@@ -51,7 +50,7 @@ def wait_for_leader(client: Sender, timeout_s: float | None = None) -> None:
         client.call({"op": "count", "prefix": "ddb/none/"}, timeout_s=timeout_s)
 
 
-def from_each_member(client: Any, args: argparse.Namespace, ask: Callable[[Sender], T]) -> Iterator[T]:
+def from_each_member[T](client: Any, args: argparse.Namespace, ask: Callable[[Sender], T]) -> Iterator[T]:
     """Yield `ask(client)`. If the caller wants more, ask each running member in turn, and skip those that fail."""
     yield ask(client)
     from ddb.client.generated.client import connect  # imported here, because most commands never need these

@@ -5,12 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from fractions import Fraction
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb.errors import DdbError
 from ddb.strict_json import decode_value
-
-T = TypeVar("T")
 
 SECOND_NS: Final = 10**9
 UNITS_NS: Final = {
@@ -88,7 +86,7 @@ class Fields:
                 raise ValueError(f"json: unknown field {quoted(name)}")
             self.given[name.lower()] = value
 
-    def get(self, name: str, default: T) -> T:
+    def get[T](self, name: str, default: T) -> T:
         """The field `name`, or `default` if it is missing. Raises ValueError if its type is not that of `default`."""
         value = self.given.get(name.lower())
         if value is None:

@@ -18,12 +18,10 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Hashable, Iterator
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ddb.aio import Client, Compacted, DdbError, Item
 from ddb.net.http import HttpError
-
-T = TypeVar("T")
 
 # The most blocking queries that may wait at once. A further one gets status 429.
 WAITING_MAX: Final = 2048
@@ -153,7 +151,7 @@ class Queries:
         slots, so that small reads and session renewals don't wait behind large reads."""
         return await self._share(self._read_small, scope) or await self._share(self._read_large, scope)
 
-    async def _share(self, read: Callable[[Scope], Coroutine[None, None, T]], scope: Scope) -> T:
+    async def _share[T](self, read: Callable[[Scope], Coroutine[None, None, T]], scope: Scope) -> T:
         """Run `read(scope)`, or join an equal read whose request has not been sent yet. Joining one that was already
         sent would be wrong: its result might lack a write that finished before this query arrived."""
         if (read, scope) not in self._unsent:

@@ -246,8 +246,8 @@ class Dog:
 
 @dataclass
 class Tree:
-    children: list["Tree"] = field(default_factory=list)
-    pet: "Cat | None" = None
+    children: list["Tree"] = field(default_factory=list)  # noqa: UP037
+    pet: "Cat | None" = None  # noqa: UP037
 
 
 Pets = list[Cat | Dog]

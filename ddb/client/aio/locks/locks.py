@@ -26,7 +26,7 @@ import hashlib
 import itertools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
@@ -55,7 +55,6 @@ from ddb.client.runtime.aio import (
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime
 
-T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 # The transaction that puts a contender's key also reads up to this many keys of the lock's holders and waiters. If
 # there are more, a separate scan reads them. The limit is small, because every node executes that transaction.
@@ -360,7 +359,7 @@ class Election(Lock):
             self.value = value
         return self._acquire(wait_s, self._holder())
 
-    async def run(self, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def run[T](self, function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Wait to become the leader, call `function`, then resign. Returns the function's result.
 
         >>> async def govern(town):

@@ -19,7 +19,7 @@ import contextlib
 import logging
 import traceback
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ddb.client import periods, requests, results
 from ddb.client.aio.core import Core
@@ -39,7 +39,6 @@ from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util.clock import now
 
-T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 CLOCK_TRIES: Final = 5  # a busy cluster may drop a write from its history before the caller has read its time
 ERROR_CHARACTERS_MAX: Final = 200
@@ -307,7 +306,7 @@ class Once(Recipe):
         reply = await self._support.call_outside_sessions(request, timeout_s)
         return results.read(request, results.txn_result, reply)
 
-    async def _outlasting(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def _outlasting[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Call `step`, and call it again while the cluster does not answer: for OUTAGE_S, or for as long as the lock
         may last if that is longer."""
         end_at = now() + max(OUTAGE_S, self.lock.ttl_s)

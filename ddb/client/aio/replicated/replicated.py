@@ -23,7 +23,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from copy import deepcopy
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Final, overload
 
 from ddb.client.aio.core import Core
 from ddb.client.aio.recipe import POLL_S, outlast_outage
@@ -43,9 +43,6 @@ from ddb.errors import BadRequest, Compacted, DdbError, NotInTime, Overloaded, R
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
-S = TypeVar("S")
-T = TypeVar("T")
-P = ParamSpec("P")
 
 FRESH_S: Final = 1.0
 """Before a call, a program updates its copy of the state if the last update is older than this. So few calls come
@@ -60,7 +57,7 @@ so that copies which differ are noticed early. After that, the larger the state,
 
 
 @explains_keywords
-class Replicated(Generic[S]):
+class Replicated[S]:
     """A shared instance of your own class, returned by `Client.replicated`. It caches the state, so reuse it. It can
     be shared between tasks."""
 
@@ -84,7 +81,7 @@ class Replicated(Generic[S]):
         self._monitor = Monitor()
         self._user: Owner | None = None  # set while a task uses the follower
 
-    async def call(self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call[**P, T](self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Apply `command` exactly once. Returns a copy of its result or raises its exception; changes made before an
         exception are kept. Arguments can be of any type allowed in the state.
 
@@ -112,14 +109,14 @@ class Replicated(Generic[S]):
     async def read(self) -> S: ...
 
     @overload
-    async def read(self, function: Callable[[S], T]) -> T: ...
+    async def read[T](self, function: Callable[[S], T]) -> T: ...
 
     async def read(self, function: Callable[[S], Any] = lambda state: state) -> Any:
         """Return a copy of `function(state)`, or of the whole state. The state reflects every call completed before the
         read began. `function` must not modify it; doing so through a command raises `BadRequest`."""
         return await self._exclusively(self._read, function, now())
 
-    async def wait_for(self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
+    async def wait_for[T](self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
         """Wait until `condition(state)` is truthy and return a copy of the result. Raises `NotInTime` after `wait_s`.
         Only the latest state is checked, so short-lived states may be missed."""
         deadline = Deadline(wait_s)
@@ -262,7 +259,7 @@ class Replicated(Generic[S]):
 
     # --- the copy -----------------------------------------------------------------------------------------------
 
-    async def _read(self, function: Callable[[S], T], cutoff_at: float) -> T:
+    async def _read[T](self, function: Callable[[S], T], cutoff_at: float) -> T:
         """Run `function` on the copy, and drop the copy if a check finds that changed. A large state is checked only
         if `function` calls a command."""
         copy = await self._follower.sync(cutoff_at)
@@ -299,7 +296,7 @@ class Replicated(Generic[S]):
             _log.warning("a read of object %r appears to have changed the state. %s", self.name, advice)
         return result
 
-    async def _exclusively(self, work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _exclusively[**P, T](self, work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Do `work` while no other task uses the follower. Raises Overloaded if it is not free within `timeout_s`."""
         mine = Owner()
         try:
@@ -328,7 +325,7 @@ def _place_of(function: Callable[..., Any]) -> object:
     return type(function) if code is None else (code.co_filename, code.co_firstlineno)
 
 
-def _copied(result: T) -> T:
+def _copied[T](result: T) -> T:
     """Return a deep copy of `result`. Raises BadRequest if it can't be copied."""
     try:
         return deepcopy(result)

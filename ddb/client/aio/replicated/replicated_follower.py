@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from ddb.client.aio.replicated.replicated_log import NO_CALL, TYPED, Call, CallLog, End, Head, Tip
 from ddb.client.replicated.isolation import InputSpy
@@ -21,8 +21,6 @@ from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
 from ddb.client.runtime.aio import sleep
 from ddb.errors import Conflict, DdbError, Diverged, Forbidden, Unreachable, WrongVersion
 from ddb.util.clock import now
-
-S = TypeVar("S")
 
 # If another program changes the object's `Head`, a call or a read starts again. It makes this many attempts at once,
 # and waits PAUSE_S before each further one.
@@ -35,7 +33,7 @@ COMPARED_MAX: Final = 2
 SPIED_MAX: Final = 10
 
 
-class Follower(Generic[S]):
+class Follower[S]:
     """A program's local copy of the replicated object in `log`, whose class is `kind` at `version`. `on_applied` gets
     the key and the outcome of each call that it applies, and the copy after that call."""
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ddb.client import requests
 from ddb.client.aio.core import Core
@@ -34,8 +34,6 @@ from ddb.client.replicated.user_class import ReplicatedClass
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item
 from ddb.errors import BadRequest, Compacted, DdbError, Diverged, OutcomeUnknown
-
-S = TypeVar("S")
 
 PAGE_CHANGES: Final = 1000  # one request to the cluster's history asks for at most this many changes
 # A migration blocks calls with a key whose lease has this time to live. So calls resume if the migrating program dies.
@@ -128,7 +126,7 @@ class Contents(NamedTuple):
     snapshot: Snapshot
     calls: list[Call]
 
-    def replay(self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
+    def replay[S](self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
         """Apply the calls, or the first `calls_max` of them, to a new copy. This runs where no signal handler can
         interrupt a command, so the result is safe to store as a snapshot."""
 

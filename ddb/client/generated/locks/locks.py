@@ -29,7 +29,7 @@ import hashlib
 import itertools
 import logging
 from collections.abc import Iterator, Callable, Iterable
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
@@ -58,7 +58,6 @@ from ddb.client.runtime.threads import (
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime
 
-T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 # The transaction that puts a contender's key also reads up to this many keys of the lock's holders and waiters. If
 # there are more, a separate scan reads them. The limit is small, because every node executes that transaction.
@@ -363,7 +362,7 @@ class Election(Lock):
             self.value = value
         return self._acquire(wait_s, self._holder())
 
-    def run(self, function: Callable[..., T], *arguments: Any) -> T:
+    def run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Wait to become the leader, call `function`, then resign. Returns the function's result.
 
         >>> def govern(town):

@@ -22,7 +22,7 @@ import contextlib
 import logging
 import traceback
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ddb.client import periods, requests, results
 from ddb.client.generated.core import Core
@@ -42,7 +42,6 @@ from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util.clock import now
 
-T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 CLOCK_TRIES: Final = 5  # a busy cluster may drop a write from its history before the caller has read its time
 ERROR_CHARACTERS_MAX: Final = 200
@@ -310,7 +309,7 @@ class Once(Recipe):
         reply = self._support.call_outside_sessions(request, timeout_s)
         return results.read(request, results.txn_result, reply)
 
-    def _outlasting(self, step: Callable[[], T]) -> T:
+    def _outlasting[T](self, step: Callable[[], T]) -> T:
         """Call `step`, and call it again while the cluster does not answer: for OUTAGE_S, or for as long as the lock
         may last if that is longer."""
         end_at = now() + max(OUTAGE_S, self.lock.ttl_s)

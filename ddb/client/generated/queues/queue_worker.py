@@ -16,7 +16,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from ddb.client import job_endings
 from ddb.client.generated.queues.queue_attempt import Attempt, described
@@ -32,13 +32,12 @@ from ddb.errors import DdbError, Internal, LockLost, SessionExpired
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
-T = TypeVar("T")
 BACKOFF_S: Final = 1.0  # for a queue without options, whose first bad item would otherwise keep the worker busy
 PAUSE_S: Final = 1.0  # after a trouble of the cluster
 WARN_EVERY_S: Final = 60.0  # of the same kind of trouble
 
 
-class Worker(Generic[T]):
+class Worker[T]:
     """Calls `function` for each item of `queue`. `new` returns an attempt, and the argument that stands for it. The
     worker stops when `is_stopped` says so, or without that at a signal."""
 

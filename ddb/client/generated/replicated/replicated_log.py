@@ -24,7 +24,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ddb.client import requests
 from ddb.client.generated.core import Core
@@ -37,8 +37,6 @@ from ddb.client.replicated.user_class import ReplicatedClass
 from ddb.client.requests import Condition
 from ddb.client.results import Event, Item
 from ddb.errors import BadRequest, Compacted, DdbError, Diverged, OutcomeUnknown
-
-S = TypeVar("S")
 
 PAGE_CHANGES: Final = 1000  # one request to the cluster's history asks for at most this many changes
 # A migration blocks calls with a key whose lease has this time to live. So calls resume if the migrating program dies.
@@ -131,7 +129,7 @@ class Contents(NamedTuple):
     snapshot: Snapshot
     calls: list[Call]
 
-    def replay(self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
+    def replay[S](self, kind: ReplicatedClass[S], calls_max: int | None = None) -> Copy[S]:
         """Apply the calls, or the first `calls_max` of them, to a new copy. This runs where no signal handler can
         interrupt a command, so the result is safe to store as a snapshot."""
 
@@ -176,7 +174,7 @@ class CallLog:
         try:
             fields = {name: head.value[name] for name in Head._fields}  # a later release may add more
             return Tip(Head(**fields), head.rev, End(int(count.value), count.rev, page.rev))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise self._damaged() from None
 
     def load(self, head: Head, tip: Tip) -> Contents | None:
@@ -187,7 +185,7 @@ class CallLog:
         items, _ = self._support.read(self._calls_prefix(head.epoch), self.timeout_s)
         try:
             calls = _calls_of(sorted((item for item in items if item.rev <= tip.end.rev), key=call_order))
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             raise self._damaged() from None
         if snapshot.digest == head.digest and head.calls + len(calls) == tip.end.calls:
             return Contents(snapshot, calls)

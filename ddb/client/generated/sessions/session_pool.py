@@ -77,7 +77,7 @@ class SessionPool(Numbering):
                         break
                     self._opener = begun
                 self._open(requests, begun, self._wait_s(began_at, timeout_s))
-        except (ReadOnly, Forbidden):
+        except ReadOnly, Forbidden:
             # The cluster opens no session, but the request itself may still be allowed. A disk that is too full for
             # sessions accepts deletes, and a read-only user can read in a transaction. So send the request without a
             # session. It is then never retried after an unknown outcome.

@@ -20,7 +20,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb import strict_json
 from ddb.client import requests, results
@@ -37,7 +37,6 @@ from ddb.util import real_time as time
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
-T = TypeVar("T")
 KEYS_MAX: Final = 100_000
 BYTES_MAX: Final = 64 << 20  # of keys and values, as JSON
 CONFIRM_S: Final = 1.0  # how often the follower asks the cluster for its revision
@@ -296,7 +295,7 @@ class Follower:
             return {"read": "stale"}
         return {}
 
-    def _ask(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None) -> T:
+    def _ask[T](self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None) -> T:
         return results.read(request, read, self._connections.call(request, None, timeout_s))
 
     def _latest_rev(self, timeout_s: float) -> int:

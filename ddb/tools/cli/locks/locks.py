@@ -15,7 +15,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ddb.client.generated.client import Client
 from ddb.client.generated.locks.locks import Election, Lock
@@ -43,8 +43,6 @@ from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 from ddb.util.terminal import safe_for
-
-L = TypeVar("L", bound=Lock)
 
 POLL_S: Final = 0.05  # how often to check that the lock is still held
 
@@ -109,7 +107,7 @@ def elect(client: Client, args: argparse.Namespace) -> int:
     return _observe(election, args) if args.observe else _hold(election, args)
 
 
-def _named_lock(make: Callable[..., L], args: argparse.Namespace) -> L:
+def _named_lock[L: Lock](make: Callable[..., L], args: argparse.Namespace) -> L:
     """Create the lock or election that `args` name, by calling `make`. Raises BadRequest if the name or COMMAND is
     invalid, and TooLarge if the name is too long."""
     name = args.election if "election" in args else args.lock

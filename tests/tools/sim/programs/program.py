@@ -88,7 +88,7 @@ class Program:
         return True
 
     @types.coroutine
-    def _cancelling(self, work: Coroutine[Any, Any, None], number: int) -> Generator[Any, None, None]:
+    def _cancelling(self, work: Coroutine[Any, Any, None], number: int) -> Generator[Any]:
         """Await `work`, and cancel it in its wait with this `number`: at once, a little later, or as the wait ends."""
         error = None
         for count in itertools.count():
