@@ -9,6 +9,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from ddb.client.bare import BareClient
 from ddb.client.generated.client import Client, connect
@@ -131,7 +132,6 @@ def ask_all(
 
     `learnt` maps each address that the user did not give to the ids of the cluster that is expected there.
     """
-    from concurrent.futures import ThreadPoolExecutor  # slow to load, and most commands never come here
 
     def ask_server(address: str) -> View:
         if learnt and address in learnt:

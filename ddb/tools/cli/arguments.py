@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
+lazy import difflib
 
 from ddb.client.transport.dns import looking_up
 from ddb.client.transport.servers import NODE_PORT, OF_REGISTRY, VARIABLE, with_port
@@ -27,6 +28,7 @@ from ddb.tools.cli.console import UsageError, is_utf8
 from ddb.util.paths import expanded
 from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
+lazy from ddb.protocol import hints
 
 TIMEOUT_S: Final = 5.0
 UNREACHABLE_S: Final = 1.0  # without --timeout, a command gives up after this long if it reaches no node
@@ -483,8 +485,6 @@ def _refuse_foreign_subcommand(command: Command, word: str) -> None:
 
 def _hint(command: Command, word: str, *more: str) -> str:
     """The advice for a `word` that `command` can't take, if it is a habit from another tool."""
-    from ddb.protocol import hints  # imported here because it is needed only after a mistake
-
     # A single letter may be short for one of the command's own options, as in `del -a`.
     is_own = any(one.flags[-1].startswith(f"-{word}") for one in command.options)
     is_common = command.online and word.startswith("-") and not is_own
@@ -530,8 +530,6 @@ def _place(command: Command, given: list[str], args: argparse.Namespace) -> None
 def suggestion(word: str, known: Iterable[str], likeness_min: float) -> str:
     """Return "Did you mean …?" with the entry of `known` that is closest to `word`, or an empty string if none is
     close. A likeness of 1 means equal, and 0 that the two have no letter in common."""
-    import difflib  # imported here because it is slow to load, and needed only after a typo
-
     names = {one.strip("-"): one for one in known}
     close = difflib.get_close_matches(word.strip("-"), names, 1, likeness_min)
     return f"Did you mean {names[close[0]]}?" if close else ""

@@ -11,6 +11,8 @@ from typing import Any, Final
 from ddb.client.bare import Sender
 from ddb.client.requests import next_page
 from ddb.errors import Compacted, DdbError, Forbidden
+lazy from ddb.client.generated.client import connect
+lazy from ddb.tools.admin import cluster_status
 
 Request = dict[str, Any]
 Reply = dict[str, Any]
@@ -53,9 +55,6 @@ def wait_for_leader(client: Sender, timeout_s: float | None = None) -> None:
 def from_each_member[T](client: Any, args: argparse.Namespace, ask: Callable[[Sender], T]) -> Iterator[T]:
     """Yield `ask(client)`. If the caller wants more, ask each running member in turn, and skip those that fail."""
     yield ask(client)
-    from ddb.client.generated.client import connect  # imported here, because most commands never need these
-    from ddb.tools.admin import cluster_status
-
     views = cluster_status.ask_all_of(client, discover=args.discover)
     for address in [view.address for view in views if view.status and view.status.get("members")]:
         with contextlib.suppress(DdbError), connect(address, timeout_s=args.timeout, discover=False) as member:

@@ -22,7 +22,8 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from typing import IO, TYPE_CHECKING, Any, Final, TextIO
+from typing import IO, Any, Final, TextIO
+lazy from pathlib import Path
 
 import ddb.util.text
 from ddb import strict_json
@@ -30,9 +31,6 @@ from ddb.errors import BadRequest, DdbError
 from ddb.util.paths import expanded
 from ddb.util.table import Table
 from ddb.util.terminal import escaped, runnable, safe_for, wants_colour
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 OK, ERROR, USAGE, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE = 0, 1, 2, 3, 4, 5, 130, 141
 
@@ -184,8 +182,6 @@ def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: s
 def new_file(args: argparse.Namespace) -> Path:
     """The path that the FILE argument names, for a command that writes it. Raises UsageError if it is a directory, or
     if it exists and --force was not given."""
-    from pathlib import Path  # slow to load, and most commands write no file
-
     target = Path(args.file)
     if target.is_dir():
         raise UsageError(f"{target} is a directory; name a file.")

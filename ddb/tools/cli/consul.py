@@ -10,6 +10,7 @@ import stat
 import sys
 from pathlib import Path
 from typing import Final
+lazy import asyncio
 
 from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client
@@ -21,6 +22,13 @@ from ddb.tools.cli.arguments import Argument, command, non_empty
 from ddb.tools.cli.console import OK, UsageError, complain, say
 from ddb.util import text
 from ddb.util.ranges import seconds, whole
+lazy from ddb import aio
+lazy from ddb.net.addresses import listen_on_loopback
+lazy from ddb.net.limits import raise_descriptor_limit
+lazy from ddb.process.systemd import Notifier
+lazy from ddb.tools.consul import gateway
+lazy from ddb.tools.consul.api import Agent
+lazy from ddb.tools.consul.server import Guard
 
 PORT: Final = 8500
 TIMEOUT_S: Final = 7.0  # the default --timeout, which is as long as Consul itself waits for a leader
@@ -45,16 +53,6 @@ def consul(client: Client, args: argparse.Namespace) -> int:
     queries, sessions, locks and transactions. All state is stored in the cluster, under consul/. A secured cluster
     requires --token-file.
     """
-    import asyncio  # imported here because they are slow to load
-
-    from ddb import aio
-    from ddb.net.addresses import listen_on_loopback
-    from ddb.net.limits import raise_descriptor_limit
-    from ddb.process.systemd import Notifier
-    from ddb.tools.consul import gateway
-    from ddb.tools.consul.api import Agent
-    from ddb.tools.consul.server import Guard
-
     is_privileged = os.environ.get(VARIABLE) or any(map(is_local, client.given))
     if is_privileged and args.token_file is None:
         raise UsageError(

@@ -19,7 +19,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb.client.bare import BareClient, answering_registry, follow_registry
 from ddb.client.transport.servers import NODE_PORT, VARIABLE, using
@@ -56,9 +56,12 @@ from ddb.tools.cli.console import (
     use_utf8,
 )
 from ddb.util.version import __version__
-
-if TYPE_CHECKING:
-    from ddb.client.generated.client import Client
+lazy from ddb.client.generated.client import Client, connect
+lazy from ddb.process import own_code
+lazy from ddb.protocol import hints, spelling
+lazy from ddb.tools.admin import cluster_status
+lazy from ddb.tools.cli import help_text
+lazy from ddb.tools.cli.wrapping import ambiguity
 
 DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out why a request failed
 
@@ -137,15 +140,11 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
         return one.run(None, argparse.Namespace())
     warning: Sequence[str] = ()
     if name in WRAPPERS and not is_help_command:
-        from ddb.tools.cli.wrapping import ambiguity
-
         warning, is_refused = ambiguity(one, words)
         if is_refused:
             complain(*warning)
             return USAGE
     if wants_help:
-        from ddb.tools.cli import help_text
-
         say_verbatim(help_text.explain(one, own))
         return OK
     try:
@@ -158,8 +157,6 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     elif warning:
         complain(*warning)
     if not one.bare and name not in SHORT:
-        from ddb.process import own_code
-
         own_code.keep()
     if not one.online:
         return one.run(None, args)
@@ -171,8 +168,6 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
 
 def _instead_of(name: str, argv: Sequence[str]) -> str:
     """The advice for a command line whose command `name` is unknown."""
-    from ddb.protocol import hints, spelling
-
     place = argv.index(name)
     after = argv[place + (3 if hints.operation_for(name) == "put" else 1) :]  # skip a key and a value
     # In `--endpoints HOST get`, the option's value was taken for the command.
@@ -206,8 +201,6 @@ def _connect(one: Command, args: argparse.Namespace) -> Client | BareClient:
     servers = with_ports(args.server, 0.0 if args.waits else timeout_s)
     if one.bare:
         return BareClient(servers, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
-    from ddb.client.generated.client import connect
-
     return connect(servers, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
 
 
@@ -229,8 +222,6 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
         if ONLY_ENCRYPTED in error.message:
             raise type(error)(f"{error.message} {WHERE_CREDENTIALS_ARE}") from None
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
-            from ddb.tools.admin import cluster_status
-
             views = cluster_status.ask_all_of(client, _diagnosis_s(args) / 2, args.discover)
             reason = cluster_status.trouble(views)
             if reason and isinstance(error, Timeout):
@@ -268,6 +259,4 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
 
 def overview() -> str:
     """The text of `ddb --help`."""
-    from ddb.tools.cli import help_text
-
     return help_text.overview()

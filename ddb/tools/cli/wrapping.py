@@ -12,15 +12,13 @@ import os
 import re
 import sys
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from subprocess import Popen
 
 from ddb.tools.cli.advice import quoted
 from ddb.tools.cli.arguments import OPTION, Command, option_parts
 from ddb.util.system import IS_UNIX
 from ddb.util.terminal import safe_command
-
-if TYPE_CHECKING:
-    from subprocess import Popen
 
 
 class Ambiguity(NamedTuple):
@@ -80,8 +78,6 @@ def ambiguity(command: Command, words: Sequence[str]) -> Ambiguity:
 def start(words: Sequence[str], **options: Any) -> Popen[bytes]:
     """Find and start a program as execvp(3) does, so /bin/sh runs a script without `#!`. The program gets the file
     descriptors that ddb has inherited. ddb's own descriptors are closed on exec (PEP 446). Raises OSError."""
-    from subprocess import Popen  # slow to load
-
     # Don't leave the search to Popen: it skips a script without `#!`, and runs a later program of the same name.
     for path in _candidates(words[0]) if IS_UNIX else ():
         try:

@@ -39,7 +39,7 @@ def test_the_flag_reaches_the_client(client: Client, monkeypatch: pytest.MonkeyP
         asked.append(options["discover"])
         return connect(*servers, **options)
 
-    monkeypatch.setattr("ddb.client.generated.client.connect", noting)
+    monkeypatch.setattr(main, "connect", noting)
     for flags in (["--no-discover"], []):
         assert main.run(["--server", client.servers[0], *flags, "lease", "list"]) == 0
     assert asked == [False, True] and "DDB_NO_DISCOVER" not in os.environ

@@ -37,6 +37,7 @@ from ddb.tools.cli.console import ERROR, OK, UsageError, agrees, complain, new_f
 from ddb.tools.cli.progress import Progress, Show, insist
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
+lazy from ddb.tools.admin import recovery
 
 ANSWER_S: Final = 5.0
 PAUSE_S: Final = 0.1
@@ -260,8 +261,6 @@ def restore(_: None, args: argparse.Namespace) -> int:
     separate from the old one, whose members can't join it, and its revisions are higher than all earlier ones. In a
     secured cluster, every node needs a new join code (`ddb invite`), including the first.
     """
-    from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
-
     if streams.is_stream(args.file):
         directory = _directory(args)
         with streams.open_input(args.file) as stream:
@@ -299,8 +298,6 @@ def recover(_: None, args: argparse.Namespace) -> int:
     run this on the most up-to-date one (highest term, then highest revision). Then start that node normally, and the
     others with empty data directories so that they join as new members.
     """
-    from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
-
     with recovery.Recovery(_directory(args)) as found:
         written = datetime.fromtimestamp(found.at_ms / 1000, UTC).strftime(" The last write was made at %F %T UTC.")
         voters = ", ".join(sorted(member.name for member in found.configuration.members if member.voter))

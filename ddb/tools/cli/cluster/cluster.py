@@ -36,6 +36,9 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
 from ddb.util.ranges import seconds, whole
 from ddb.util.terminal import runnable, safe_for, wants_colour
+lazy from ddb.local.child import Child
+lazy from ddb.tools.local import local_cluster
+lazy from ddb.tools.local.up import description, run, welcome
 
 CONNECTING_S: Final = 2.0  # enough for a member to give up one attempt to connect, and to succeed with the next
 _TABLES: Final = ("table", "json", "csv")
@@ -309,11 +312,6 @@ def up(_: None, args: argparse.Namespace) -> int:
 
     With --json, ddb prints one line when the cluster is ready and sends all other output to standard error.
     """
-    # Imported here, because only this command needs the code that runs child processes.
-    from ddb.local.child import Child
-    from ddb.tools.local import local_cluster
-    from ddb.tools.local.up import description, run, welcome
-
     settings = local_cluster.Settings(
         args.dir,
         args.nodes,

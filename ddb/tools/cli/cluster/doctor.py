@@ -17,6 +17,8 @@ from ddb.tools.cli.console import ERROR, OK, say, say_json
 from ddb.tools.cli.hidden_names import hidden, partial
 from ddb.util.plural import plural
 from ddb.util.terminal import runnable, safe_command, safe_for
+lazy from ddb.tools.admin import doctor as checks
+lazy from ddb.tools.admin import job_summary, queue_summary
 
 OUTAGES_SHOWN: Final = 3
 
@@ -31,17 +33,15 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
 
     Each member also checks its snapshot for damage. If that takes over a second, `ddb status` reports any damage later.
     """
-    from ddb.tools.admin.doctor import examine, recent_outages, scrub  # only this command needs them
-
     views = assess_members(client, args)
     # This call only raises the usual error if no node answers. `assess_members` has done the waiting.
     timeout_s = None if any(view.status for view in views) else min(args.timeout, UNREACHABLE_S)
     client.call({"op": "members", "forward": False}, timeout_s=timeout_s)
-    found = examine(views)
+    found = checks.examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
     stuck, warning = _stuck_work(client, advice.program(args)) if cluster_status.leader_of(views) else ([], "")
-    outages = recent_outages(views)
-    damage, scrubbing = scrub(views)  # last, because a damaged leader resigns, and a damaged lone node stops
+    outages = checks.recent_outages(views)
+    damage, scrubbing = checks.scrub(views)  # last, because a damaged leader resigns, and a damaged lone node stops
     found += [("warnings", message) for message in damage if ("warnings", message) not in found]
     if args.json:
         findings = [{"check": check, "message": message} for check, message in found]
@@ -79,8 +79,6 @@ def _mention(outages: list[dict[str, Any]]) -> None:
 def _stuck_work(client: Client, ddb: str) -> tuple[list[tuple[str, str]], str]:
     """The findings about queues and jobs, and a warning if rights may hide some. A cluster that can't serve these reads
     still gets its own report."""
-    from ddb.tools.admin import job_summary, queue_summary
-
     try:
         found = [*queue_summary.findings(client, ddb), *job_summary.findings(client, ddb)]
         return found, hidden(client, "queues and jobs", "queue", "once")

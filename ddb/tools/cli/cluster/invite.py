@@ -15,6 +15,8 @@ from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import UsageError, show
 from ddb.util.launcher import command_of
 from ddb.util.ranges import whole
+lazy from ddb.net.server import SOCKET
+lazy from ddb.process.commands import join_command
 
 
 @command(
@@ -38,9 +40,6 @@ def invite(_: None, args: argparse.Namespace) -> int:
 
     In a pipe or a file, the output is a template, with ITS-ADDRESS in place of the node's address.
     """
-    from ddb.net.server import SOCKET  # imported here because they are slow to load
-    from ddb.process.commands import join_command
-
     if args.uses > 1 and args.cluster_of is not None:
         raise UsageError("--cluster-of does not create a code, so it can't be combined with --uses.")
     path = args.data_dir.resolve() / SOCKET

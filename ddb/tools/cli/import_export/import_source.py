@@ -16,7 +16,7 @@ import itertools
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 from ddb import strict_json
 from ddb.errors import BadRequest, TooLarge
@@ -29,9 +29,7 @@ from ddb.tools.cli.import_export.import_formats.documents import Document, Entry
 from ddb.tools.cli.import_export.import_formats.records import ENCODED, Records
 from ddb.util import text
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
-
-if TYPE_CHECKING:
-    from ddb.tools.cli.import_export.import_formats.backup_files import Backup
+lazy from ddb.tools.cli.import_export.import_formats.backup_files import Backup
 
 SQLITE: Final = b"SQLite format 3\0"  # a backup begins with these bytes
 WHOLE_BYTES_MAX: Final = 256 << 20  # a larger file is refused, unless it has one record per line and can be streamed
@@ -225,8 +223,6 @@ def is_backup(stream: IO[bytes], name: str) -> bool:
 def _open_backup(name: str) -> Backup:
     if not IS_UNIX:
         raise Refused(f"Reading a backup {NEEDS_UNIX}.")
-    from ddb.tools.cli.import_export.import_formats.backup_files import Backup
-
     return Backup(Path(name))
 
 

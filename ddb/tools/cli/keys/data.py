@@ -44,6 +44,11 @@ from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, t
 from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
+lazy from ddb.protocol import hints
+lazy from ddb.tools.cli.advice import command_line
+lazy from ddb.tools.cli.keys import past, txn_fields, undo
+lazy from ddb.tools.cli.keys.type_changes import TypeWarning
+lazy from ddb.tools.cli.progress import Progress
 
 _RECIPES: Final = "ddb/"  # as in protocol/recipe_lines.py, whose import would slow the start of these commands
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
@@ -111,8 +116,6 @@ def put(client: Sender, args: argparse.Namespace) -> int:
     reply = {"ok": True, "applied": True, **reply}  # --json always has `applied`, but a node sends it only after `if`
     rev = reply["rev"]
     if reply.get("version", 1) > 1:
-        from ddb.tools.cli.keys.type_changes import TypeWarning  # imported here because only an overwrite needs it
-
         TypeWarning(client).check_put(request, rev, is_typed=args.type != "text")
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
 
@@ -174,8 +177,6 @@ def get(client: Sender, args: argparse.Namespace) -> int:
         try:
             reply = client.call({"op": "get", "key": key, **_reading(args), **when})
         except Compacted as error:
-            from ddb.tools.cli.keys import past  # imported here to keep the start of all other commands fast
-
             reply = past.get(client, args, key, _reading(args), error)
         code = code if reply["found"] else NOT_FOUND
         if args.json:
@@ -273,8 +274,6 @@ def del_(client: Sender, args: argparse.Namespace) -> int:
 
 
 def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
-    from ddb.tools.cli.progress import Progress  # imported here because no other data command needs it
-
     prefix = args.prefix or ""
     is_for_person = sys.stdout.isatty() and sys.stderr.isatty() and not args.json
     # The hints below must know after which revision the deletion began, and whether it hits a recipe.
@@ -294,8 +293,6 @@ def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
     if not (deleted or repeated):
         _warn_of_pattern(args)
     elif is_for_person:
-        from ddb.tools.cli.keys import undo  # imported here to keep the start of all other commands fast
-
         if before["items"] and sampled.startswith(_RECIPES):
             say_who_stops(args)
         if hint := undo.hint(client, args, before["rev"], replies):
@@ -348,8 +345,6 @@ def _pattern_hint(name: str, key: str) -> str:
     """The advice, after a space, if the `key` that the command `name` did not find looks like a pattern."""
     if not key.endswith("*"):
         return ""
-    from ddb.protocol import hints  # imported here because it is needed only after a mistake
-
     return f" A * is not a wildcard. {hints.for_arguments('cli', name, ['prefix'])}"
 
 
@@ -400,8 +395,6 @@ def incr(client: Sender, args: argparse.Namespace) -> int:
 
 def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -> str:
     """Advice for a `key` that holds text. Its command changes only the type, and only of the value that was `found`."""
-    from ddb.tools.cli.advice import command_line  # imported here because only this failure needs it
-
     if key == "-" or "\0" in key or not re.fullmatch(r"0|-?[1-9][0-9]{0,99}", found["value"]):
         return "To store a number, write it with -t json."
     options = ["-t", "json", "--if-rev", str(found["rev"])]
@@ -430,8 +423,6 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
 
     Unknown fields are rejected, so a mistyped condition can't turn into an unconditional write.
     """
-    from ddb.tools.cli.keys import txn_fields  # imported here to keep the start of all other commands fast
-
     if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, then press Ctrl-D. See `ddb txn --help` for an example.")
     is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")
@@ -442,8 +433,6 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
     reply = client.call(request)
     operations = request.get("then" if reply["succeeded"] else "else") or []
     if any("value" in operation for operation in operations):
-        from ddb.tools.cli.keys.type_changes import TypeWarning
-
         TypeWarning(client).check(operations, reply["rev"])
     if args.json:
         say_json(reply)

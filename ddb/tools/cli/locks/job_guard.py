@@ -16,6 +16,7 @@ start, so it also avoids `signal` and `contextlib`, which would add half to that
 import _signal as signal  # type: ignore[import-not-found]
 import os
 import sys
+lazy import subprocess
 
 READY = b"ready"
 MARK = "DDB_GUARD"
@@ -108,8 +109,6 @@ def _has_proc() -> bool:
 
 def _ps(*options: str) -> list[list[bytes]]:
     """The id of every process, with the words that `options` add. Empty if there is no ps, or it lacks an option."""
-    import subprocess  # slow to load
-
     command = ["ps", "-A", "-o", "pid=", *options]
     try:
         # In a session of its own, ps gets no Ctrl-C, which would cut the list short.

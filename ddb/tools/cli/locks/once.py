@@ -29,6 +29,7 @@ from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util import durations
 from ddb.util.ranges import seconds
+lazy from ddb.tools.cli.locks import job
 
 TTL_S: Final = 10.0
 COLUMNS: Final = ("host", "started", "seconds", "result", "error")
@@ -108,8 +109,6 @@ class _OnceCommand(Once):
 
     def execute(self, words: Sequence[str]) -> None:
         """Run the program, and raise unless it succeeds."""
-        from ddb.tools.cli.locks import job  # imported here because most calls do not run COMMAND
-
         signals: set[int] = set()
         try:
             self.exit_code = job.run(words, self.lock, signals.add)

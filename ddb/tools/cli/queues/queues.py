@@ -33,6 +33,7 @@ from ddb.tools.cli.queues.queue_tables import show_items, show_summaries, show_w
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
+lazy from ddb.tools.cli.queues import queue_worker  # needs Unix
 
 SHOWN_ITEMS: Final = 20
 _NUMBER: Final = Argument("NUMBER", "an item's number", whole(1, WHOLE_MAX))
@@ -302,8 +303,6 @@ def _work(client: Client, queue: Queue, args: argparse.Namespace) -> int:
         raise DdbError(f"`ddb queue work` {NEEDS_UNIX}.")
     if any("\0" in text for text in (queue.name, *args.argument)):
         raise UsageError("Neither the name nor COMMAND can contain a NUL character.")
-    from ddb.tools.cli.queues import queue_worker  # imported here because it needs Unix
-
     return queue_worker.work(client, args)
 
 
