@@ -9,8 +9,8 @@ from tempfile import TemporaryDirectory
 
 # For each npm package: its version, its script and its licence.
 LIBRARIES = {
-    "mermaid": ("11.16.0", "dist/mermaid.min.js", "LICENSE"),
-    "minisearch": ("7.2.0", "dist/umd/index.js", "LICENSE.txt"),
+    "mermaid": ("13.0.0", "dist/mermaid.min.js", "LICENSE"),
+    "minisearch": ("7.3.1", "dist/umd/index.js", "LICENSE.txt"),
 }
 
 

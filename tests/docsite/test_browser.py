@@ -200,10 +200,11 @@ def test_every_diagram_is_drawn(browser: Browser, path: str) -> None:
 
 def test_diagrams_follow_the_theme(browser: Browser, base: str) -> None:
     with visit(browser, "docs/queues.html", base, prefers_color_scheme="dark") as page:
-        ink = "parseInt(getComputedStyle(document.querySelector('.diagram > svg') ?? document.body).fill.slice(4))"
-        page.wait(f"{ink} > 128", 60)
+        fill = "getComputedStyle(document.querySelector('.diagram text') ?? document.body).fill"
+        ink = f"parseFloat({fill}.replace('color(srgb', ''))"  # the share of red in a label, from 0 to 1
+        page.wait(f"{ink} > 0.5", 60)
         page.click(".theme-toggle")
-        page.wait(f"{ink} < 128", 60)
+        page.wait(f"{ink} < 0.5", 60)
         page.run("localStorage.clear()")
 
 
