@@ -293,9 +293,11 @@ def old(tmp_path: Path) -> Iterator[NodeServer]:
     cluster.close()
 
 
-def start(node: NodeServer, release: str | None, keeps_level: bool = False) -> None:
-    """Kill `node`, and start `release` in its place. With `keeps_level`, no new entry changes the digest."""
-    node.tuned = {"ddb.engine.engine.LEVEL_MIN": 1} if keeps_level else None
+def start(node: NodeServer, release: str | None, keeps_digest: bool = False) -> None:
+    """Kill `node`, and start `release` in its place. With `keeps_digest`, the new leader neither raises the feature
+    level nor logs leases as overdue, as it would after a leader that lasted only briefly."""
+    quiet = {"ddb.engine.engine.LEVEL_MIN": 1, "ddb.engine.lease_expiry.NOTICE_S": -3600}
+    node.tuned = quiet if keeps_digest else None
     releases.install(release, node)
     node.restart()
     wait(lambda: node.ask(op="ready")["ok"], 30, f"{node} serves")
@@ -385,7 +387,7 @@ def test_migration_preserves_writes_that_exceed_current_limits(old: NodeServer) 
     digest = old.status()["digest"]
 
     for _ in ("migrates", "reads the new log"):
-        start(old, None, keeps_level=True)
+        start(old, None, keeps_digest=True)
         assert old.status()["digest"] == digest
     assert answer(old, in_session) == reply
     assert ask_ok(old, op="get", key="scanned")["value"] == 1
@@ -405,7 +407,7 @@ def test_migration_reads_every_log_segment_and_fails_if_one_is_missing(old: Node
     with pytest.raises(StartupError, match=r"00000003\.log, byte 0: the segment starts after"):
         migrate(with_gap)
 
-    start(old, None, keeps_level=True)
+    start(old, None, keeps_digest=True)
     assert old.status()["digest"] == digest
 
 
