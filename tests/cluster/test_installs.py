@@ -36,7 +36,7 @@ WAYS = {
     "pipx, not on the PATH": ("", "~/pipx-bin/ddb registry", "~/pipx-bin/ddb node"),
     "venv, by its script": ("", "ln -s ~/'my venv' .venv; .venv/bin/ddb-registry", ".venv/bin/ddb-node"),
     "a link to one script": ("", "ln -s ~/'my venv'/bin/ddb-registry; ./ddb-registry", "'~/my venv/bin/ddb-node'"),
-    "uvx": ("", "uv tool run --isolated --from ~/*.whl ddb registry", "~/.cache/uv/"),
+    "uvx": ("", "uv tool run --python python3.x --isolated --from ~/*.whl ddb registry", "~/.cache/uv/"),
 }
 
 

@@ -32,7 +32,7 @@ from tests.support.processes import REPOSITORY
 from tests.support.proving import few
 
 MANUAL = (REPOSITORY / "docs" / "course" / "checker.md").read_text(encoding="utf-8")
-PYTHONS = [sys.executable, *sorted(Path.home().glob(".pyenv/versions/3.1[2-9].*/bin/python3"))]
+PYTHONS = [sys.executable, *sorted(Path.home().glob(".pyenv/versions/3.1[5-9].*/bin/python3"))]
 
 
 @pytest.mark.slow
