@@ -36,6 +36,8 @@ LASTING = {
     "enter": "db.double_barrier('d', 1, 2).enter()",
 }
 ENDED = """
+import sys
+if "pyuwsgi" in sys.modules: import pyuwsgi  # as in a file that is both the application and its launcher
 lock = db.lock('l', 600); lock.acquire(); lock.release()
 election = db.election('e', 600); election.campaign(); election.release()
 db.lease(600).keep().revoke()

@@ -83,8 +83,7 @@ class _Loading:
             return
         self._started.append(started)
         frame = sys._getframe()
-        # As the package `pyuwsgi`, the server is called from Python. That caller is not part of the loading.
-        while frame.f_back is not None and "pyuwsgi" not in frame.f_back.f_code.co_names:
+        while frame.f_back is not None and not _is_launcher(frame.f_back):
             frame = frame.f_back
         frame.f_trace = self._on_outermost
         sys.settrace(self._on_call)
@@ -121,6 +120,13 @@ class _Loading:
 
 
 _loading: Final = _Loading()
+
+
+def _is_launcher(frame: FrameType) -> bool:
+    """Whether `frame` started uWSGI through the package `pyuwsgi`, and so is not part of the loading. A module that is
+    being loaded may name that package too, for example if one file is both the application and its launcher."""
+    is_being_loaded = frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") != "__main__"
+    return "pyuwsgi" in frame.f_code.co_names and not is_being_loaded
 
 
 def _called_method() -> str:
