@@ -37,7 +37,7 @@ def main():
         return 0
     failed = 0
     seeds = range(options.first, options.first + options.seeds)
-    with multiprocessing.Pool(options.jobs) as pool:
+    with multiprocessing.get_context("fork").Pool(options.jobs) as pool:
         for seed, (failure, needs) in zip(seeds, pool.imap(outcome, seeds), strict=True):
             if failure:
                 failed += 1

@@ -11,6 +11,7 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 from course.guide.lessons import LESSONS
@@ -59,7 +60,7 @@ def main(arguments=None):
         parser.error("found no such mutants")
 
     counts = Counter()
-    with ProcessPoolExecutor(options.jobs, initializer=_one_scenario_at_a_time) as pool:
+    with ProcessPoolExecutor(options.jobs, get_context("fork"), initializer=_one_scenario_at_a_time) as pool:
         failures = pool.map(partial(failure_of, seeds=SEEDS[: options.seeds]), chosen)
         for mistake, failure in zip(chosen, failures, strict=True):
             word = "caught" if failure else "survived"

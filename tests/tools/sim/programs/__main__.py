@@ -36,7 +36,7 @@ def main() -> int:
         return int(run.violation is not None)
     seeds = range(options.seed, options.seed + options.seeds * options.step, options.step)
     runs = calls = idle = violations = 0
-    with multiprocessing.Pool(options.jobs) as pool:
+    with multiprocessing.get_context("fork").Pool(options.jobs) as pool:
         judge = functools.partial(verdict, options.plant, workload, options.fail_fast)
         for seed, done, violation in pool.imap(judge, seeds):
             runs += 1
