@@ -34,7 +34,6 @@ from ddb.config import NodeSettings, end_on_signals, node_settings
 from ddb.engine.engine import Engine
 from ddb.engine.migration import migrate
 from ddb.engine.missing_files import MissingFiles
-from ddb.engine.outdated_copy import refuse_outdated_copy
 from ddb.errors import CorruptLog, CorruptStore, DdbError, Fatal, InvariantError, Removed, StartupError, Superseded
 from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES, addresses_at
@@ -50,7 +49,6 @@ from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.service.handlers import NodeService
 from ddb.storage.data_directory import DataDirectory
-from ddb.storage.disk import Disk
 from ddb.util.terminal import AWAITED, DETAIL, plainly
 
 log = logging.getLogger("ddb.node")
@@ -303,8 +301,6 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         advice.check_options(settings)
         migrate(settings.data_dir)
-        if not settings.accept_outdated:
-            refuse_outdated_copy(settings.data_dir, Disk())
         return process.run()
     except (DdbError, Fatal, InvariantError, OSError) as error:
         _log_failure(error, process.settings, arguments)

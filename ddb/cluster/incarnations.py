@@ -20,8 +20,8 @@ Invariants:
   then, so a member that did see that incarnation accepts it, too. If this member has committed entries that the others
   lack, it sets its data aside and warns (`WritesLost`).
 
-One case escapes these checks: a copy that was made while its original ran has the same list as the original. If the
-copy is the first to start afterwards, only Raft can notice it, because its log is shorter than what it acknowledged.
+A copy that was made while its original ran has the same list as the original, so the other members can't tell that it
+is outdated. The copy finds that out by itself (engine/outdated_copy.py), and tells them.
 """
 
 from __future__ import annotations
@@ -90,9 +90,9 @@ class Incarnations:
         self._began_at = now()
         self._has_data = state.raft.log.last_index > 0
         self._members = {member.id for member in state.raft.config.members}  # as of the last `remember_members`
-        self._is_outdated = False
+        self._why_outdated = ""  # empty unless this node keeps out of its cluster because of its data
         self._has_taken_part = False  # whether this node has followed a leader, or led a majority, since it started
-        self._refusal = ""  # why this node was last refused; the error says so if the node gives up
+        self._refusal = ""  # why this node was last refused as a copy; the error says so if the node gives up
         self._give_up_at: float | None = None
         self._copies: dict[str, _Copy] = {}  # by the id of the refused node's start (its incarnation)
         self._refused: dict[str, tuple[str, float]] = {}  # by member: the warning, and when the node last tried
@@ -174,7 +174,7 @@ class Incarnations:
 
     def _check_may_listen(self) -> None:
         """Raise ShuttingDown if this node has to keep out of its cluster."""
-        if self._is_outdated:
+        if self._why_outdated:
             raise ShuttingDown("This node is not accepting peers because its data is outdated.")
         if self._is_duplicate():
             raise ShuttingDown("This node is not accepting peers because another node has the same identity.")
@@ -185,7 +185,9 @@ class Incarnations:
         id = introduction["id"]
         name = introduction["name"]
         latest, known_address = self._data.identity.seen[id]
-        if introduction.get("missing") is None and not lacks(starts, latest):
+        is_older = lacks(starts, latest)
+        # A copy of a member that still runs is refused as such. It must not join as a new member by accident.
+        if not is_older and (introduction.get("missing") is None or is_duplicate):
             return
         if introduction.get("led_by") and self._has_data:
             self._state.raft.losses.suspected = True
@@ -201,9 +203,8 @@ class Incarnations:
             )
             self._refused[id] = warning, self._now()
             raise Outdated(
-                f"The data on node {name!r} is an outdated copy or backup: it has no record of the node's run "
-                f"{latest}.",
-                start=latest if lacks(starts, latest) else introduction["missing"],
+                f"The data on node {name!r} is an outdated copy or backup.",
+                start=latest if is_older else introduction["missing"],
                 dispensable=dispensable,
             )
 
@@ -294,7 +295,7 @@ class Incarnations:
             return True  # the data is from before this node joined, so a false claim could not cost any writes
         now = self._now()
         if config.member(id) is None and not self._may_be_alone(now) and now - self._began_at < REFUSED_TIMEOUT_S:
-            return self._is_outdated  # a non-member is believed only after the known members had time to answer
+            return bool(self._why_outdated)  # a non-member is believed only after the known members had time to answer
         return self._accept_outdated or not self._has_taken_part
 
     def _is_duplicate(self, but: str | None = None) -> bool:
@@ -309,7 +310,7 @@ class Incarnations:
         """Act on the news that this node's data is older than its process start with the id `missing`. If the node is
         `dispensable`, a leader has a majority without it. This then raises Superseded, so that the data is set
         aside."""
-        why = (
+        why = self._data.why_outdated or (
             f"The data in {self._data.path} is an outdated copy or backup: it has no record of this node's run "
             f"{missing}."
         )
@@ -318,14 +319,10 @@ class Incarnations:
             self._data.accept(missing)
         elif dispensable:
             raise Superseded(why)
-        elif not self._is_outdated:
-            log.error(
-                "%s This node will not vote or serve requests until the other members have a leader and a majority "
-                "without it.",
-                why,
-            )
-            self._is_outdated = True
-            self._refusal = why
+        elif not self._why_outdated:
+            self._why_outdated = why
+            if not self._is_alone:  # otherwise it exits with the same words at its first tick
+                log.error("%s This node will not vote or serve requests. %s", why, self._remedy)
             self._give_up_at = self._now() + REFUSED_TIMEOUT_S
             self._stop_serving()
             self._peers.fall_silent()
@@ -341,37 +338,52 @@ class Incarnations:
             for id, reply in self._peers.refusals().items():
                 if reply.get("dispensable") is True and self._state.raft.config.member(id):
                     self._on_outdated(str(reply.get("start")), dispensable=True)
-        if not self._has_taken_part and not self._is_outdated and not is_duplicate:
+        if not self._has_taken_part and not self._why_outdated and not is_duplicate:
             self._has_taken_part = self._led_by() is not None
-        if self._give_up_at is not None and now >= self._give_up_at:
+        if (self._why_outdated and self._is_alone) or (self._give_up_at is not None and now >= self._give_up_at):
             self._give_up_at = None
             self._give_up(is_duplicate)
-        return not self._is_outdated and not is_duplicate and not self._may_be_alone(now)
+        return not self._why_outdated and not is_duplicate and not self._may_be_alone(now)
 
     @property
     def kept_out_because(self) -> str:
         """Why this node keeps out of its cluster, if its data is outdated or another node has its id. Otherwise ""."""
-        return self._refusal if self._is_outdated or self._is_duplicate() else ""
+        return self._refusal if self._is_duplicate() else self._why_outdated
 
     def _give_up(self, is_duplicate: bool) -> None:
         """End the node, unless the others no longer refuse it."""
         self._removals.end_if_removed()
-        if self._is_outdated:
-            raise Fatal(
-                f"{self._refusal} This data may still be needed, because no reachable leader has a majority without "
-                "this node. Start more of the other members, then restart this node; it will set the old data aside "
-                "and rejoin. If all members were restored from backups and no newer data exists, start this node "
-                "once with --accept-outdated. In that case, writes made after the backup are lost."
-            )
         if is_duplicate:
             raise Fatal(
                 f"{self._refusal} Two nodes can't share one identity. If {self._data.path} is the original, stop the "
                 "other node first. If it is a copy, start this node with a new --data-dir to join as a new member."
             )
+        if self._why_outdated:
+            raise Fatal(f"{self._why_outdated} {self._remedy}")
+
+    @property
+    def _remedy(self) -> str:
+        """What to do about outdated data."""
+        accept = "If no newer data exists anywhere, start this node once with --accept-outdated; later writes are lost."
+        if self._is_sole_voter and not self._data.identity.seen:
+            return accept
+        return (
+            "Start the other members, and then this one. If they have a majority without it, it sets this data aside "
+            f"and fetches theirs. {accept}"
+        )
 
     def _may_be_alone(self, now: float) -> bool:
         """Whether this node has just started as the only voter, and should wait a moment before it leads. Its data may
         be a backup from before other members joined, and those need time to say so."""
         if not self._has_data or now - self._began_at >= ALONE_S:
             return False
-        return self._state.raft.config.voters == (self._state.raft.id,) and self._contacts.may_have_peers
+        return self._is_sole_voter and self._contacts.may_have_peers
+
+    @property
+    def _is_alone(self) -> bool:
+        """Whether there is no other member that could have this node's data."""
+        return self._is_sole_voter and not self._contacts.may_have_peers
+
+    @property
+    def _is_sole_voter(self) -> bool:
+        return self._state.raft.config.voters == (self._state.raft.id,)

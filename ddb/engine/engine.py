@@ -21,6 +21,7 @@ from ddb.engine.idleness import Idleness
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.missing_files import MissingFiles
+from ddb.engine.outdated_copy import record_start, record_stop
 from ddb.engine.purge import Purger
 from ddb.engine.scrub import Scrubber
 from ddb.engine.snapshot_transfer import SnapshotTransfer
@@ -99,7 +100,8 @@ class Engine:
         data.expect_log()
         self.log = Log(data.log_path, disk=disk, segment_bytes_max=self._settings.segment_bytes_max)
         opened.callback(self.log.close)
-        data.change(born=True)
+        record_start(data, self.log, self._system, self._settings.accept_outdated)
+        opened.callback(record_stop, data, self.log, disk)
         try:
             self.store = Store.open(data.store_path, disk=disk, cache_bytes_max=self._settings.cache_bytes_max)
             opened.callback(self.store.close)

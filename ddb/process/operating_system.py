@@ -6,8 +6,10 @@ A node reaches the outside only through `OperatingSystem`. The simulator overrid
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import random
+import socket
 import threading
 import time
 import uuid
@@ -15,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 from ddb.net.limits import Limits
 from ddb.net.loop import Loop
@@ -49,6 +52,16 @@ class OperatingSystem:
     def new_id(self) -> str:
         """A new, globally unique id."""
         return str(uuid.uuid4())
+
+    def host_and_boot(self) -> tuple[str, str]:
+        """An id of this host, and one that changes when it reboots."""
+        host = socket.gethostname()
+        boot = str(round(time.time() - time.clock_gettime(time.CLOCK_MONOTONIC), -1))  # roughly when it booted
+        with contextlib.suppress(OSError):  # Linux knows better
+            boot = Path("/proc/sys/kernel/random/boot_id").read_bytes().decode().strip()
+            # Many hosts are called "localhost". The machine id is confidential, so only its checksum is used.
+            host += f"-{crc32(Path('/etc/machine-id').read_bytes()):08x}"
+        return host, boot
 
     def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
         """Open a server on `host` and `port`, and also on the Unix socket `socket_path`, if given. Raises

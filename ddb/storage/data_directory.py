@@ -14,6 +14,7 @@
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the node no longer uses, with the reason in why.txt
     migration-…/    new files for the data of an old version, until they replace it (engine/migration.py)
+    running         exists while a node runs, and after a crash (engine/outdated_copy.py)
     lock            locked while a process uses the directory
 
 The node's id is created with the directory. So a node whose disk was wiped joins as a new member, and can't vote under
@@ -82,11 +83,14 @@ class Identity:
     id: str
     cluster: str | None = None
     founding: dict[str, Any] | None = None  # the first configuration of the cluster, while this node is founding it
-    born: bool = False  # whether the log was ever created; if so, a missing log means lost data
+    # False until the log is created; from then on, a missing log means lost data. It then holds the record of the
+    # node's latest run (engine/outdated_copy.py), or just True if there is none.
+    born: bool | dict[str, Any] = False
     starts: tuple[str, ...] = ()  # the ids of this node's latest starts
     # For each other member: the id of its latest start that this node knows of, and its address.
     seen: dict[str, tuple[str, str]] = field(default_factory=dict)
-    # The id of a start of this node that another member saw, but `starts` lacks. If set, the data is an old copy.
+    # If set, the data is outdated. It is the id of a start that another member saw but `starts` lacks, or of the start
+    # that found the directory incomplete.
     missing: str | None = None
     aside: str | None = None  # the folder into which old data is being moved
 
@@ -131,6 +135,7 @@ class DataDirectory:
         self.path = path
         self.log_path = path / "log"
         self.store_path = path / "state.db"
+        self.why_outdated = ""  # set if the directory itself shows that it may lack writes
         self._disk = disk = disk or Disk()
         self._lock: int | None = lock_directory(path, disk, "identity.json")
         try:
@@ -151,6 +156,10 @@ class DataDirectory:
     def open_files(self) -> dict[Path, int]:
         """The handles of the lock and the ballast, by their paths."""
         return {} if self._lock is None else {self.path / "lock": self._lock, **self.ballast.open_files()}
+
+    def is_in_place(self) -> bool:
+        """Whether `path` still leads to the directory that this process has locked."""
+        return self._lock is not None and self._disk.is_at(self._lock, self.path / "lock")
 
     def lock_again(self) -> None:
         """Replace a lock whose file is gone. Raises BlockingIOError if another process has the directory by now."""

@@ -30,6 +30,8 @@ DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # SQLite waits this long for a lock on the
 FLUSH_EVERY_S: Final = 0.01
 PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get Python's global lock
 EXT4_OWN_BYTES: Final = 16 << 20
+# Linux's request for an inode's *generation*, which changes when a new file reuses the number of a deleted one.
+FS_IOC_GETVERSION: Final = 0x80087601
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 UNREADABLE: Final = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
 """The error numbers of a read that hit a bad sector, or a checksum error in the file system."""
@@ -99,6 +101,21 @@ class Disk:
             return os.stat(path).st_ino == os.fstat(handle).st_ino
         except FileNotFoundError, NotADirectoryError:
             return False
+
+    def inode(self, path: Path) -> str:
+        """Identify the file at `path`: a rename keeps the result, and a copy gets another. "" if there is no file."""
+        try:
+            handle = self.open_to_read(path)
+        except FileNotFoundError:
+            return ""
+        try:
+            generation = b""
+            if sys.platform == "linux":
+                with contextlib.suppress(OSError):  # not every file system has generations
+                    generation = fcntl.ioctl(handle, FS_IOC_GETVERSION, bytes(8))
+            return f"{os.fstat(handle).st_ino}-{generation.hex()}"
+        finally:
+            os.close(handle)
 
     def has_name(self, handle: int) -> bool:
         """Whether the open file `handle` has a name anywhere, and so outlives its handles."""

@@ -78,7 +78,7 @@ def test_an_outdated_member_that_the_cluster_still_needs_exits_with_instructions
     judge = Node("b")
     member = restored(judge)
     member.incarnations.refused(judge.id, judge.meets(member) or {})
-    with pytest.raises(Fatal, match=r"/data.*Start more of the other members.*--accept-outdated"):
+    with pytest.raises(Fatal, match=r"/data.*Start the other members.*--accept-outdated"):
         member.incarnations.may_take_part(REFUSED_TIMEOUT_S)
 
 
@@ -358,13 +358,15 @@ def test_an_old_copy_of_a_removed_founder_exits_without_becoming_leader(tmp_path
 
 
 def clone_of(cluster: Cluster) -> NodeServer:
-    """A node, not started yet, on a copy of the data of the only node of `cluster`."""
+    """A node, not started yet, on a snapshot of the disk of the only node of `cluster`."""
     (original,) = cluster.nodes
     assert original.ask(op="put", key="k", value=1)["ok"]
     clone = cluster.new_node("clone")
     original.stop_signal()
     shutil.copytree(original.directory, clone.directory, ignore=TRANSIENT)
     original.cont()
+    (clone.directory / "running").unlink()
+    (clone.directory / "running").hardlink_to(original.directory / "running")  # a snapshot keeps the inodes
     return clone
 
 

@@ -186,8 +186,7 @@ def move_to_another_disk(node: NodeServer, meanwhile: Callable[[], object], link
 
 def refusal_of(node: NodeServer) -> str:
     node.spawn()
-    wait(lambda: not node.alive or "listening" in node.log)
-    assert "is an older copy" in node.log and node.wait_ended() == 1
+    assert node.wait_ended() == 1 and "is an older copy" in node.log
     return node.log
 
 

@@ -1,94 +1,147 @@
-"""A sole voter refuses to start on a copy if its newer data lies beside it."""
+"""The record of a node's run, on real files. Whole nodes are in tests/cluster/test_incomplete_copies.py."""
 
-from dataclasses import replace
+import shutil
+import subprocess
+from contextlib import closing, contextmanager
+from types import SimpleNamespace
 
 import pytest
 
-from ddb.engine.missing_files import WIPED
-from ddb.engine.outdated_copy import refuse_outdated_copy
-from ddb.errors import StartupError
-from ddb.storage.data_directory import Identity, encode_identity
+from ddb.engine.outdated_copy import record_start, record_stop
+from ddb.protocol.phrases import WIPED
+from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log
 from tests.support.file_faults import QuickDisk
-
-NODE = Identity("n1", starts=("1-a", "2-b"))
-OTHER = ("1-a", "host:1")
+from tests.support.log_batches import batch
 
 
-def write(path, last=(5, 2), **fields):
-    """Write a data directory whose log ends with the (index, term) `last`."""
-    with Log(path / "log", QuickDisk(), segment_bytes_max=1000) as log:
-        log.write(None, reset=last)
-        log.sync()
-    (path / "identity.json").write_bytes(encode_identity(replace(NODE, **fields)))
+@contextmanager
+def running(path, boot=("host", "boot"), accept=False, crashes=False, writes=1):
+    """Open `path` as a node does. Unless the data is outdated, append to the log when the block ends."""
+    disk = QuickDisk()
+    with closing(DataDirectory(path, disk, ballast_bytes=0)) as data, Log(data.log_path, disk, 200) as log:
+        record_start(data, log, SimpleNamespace(disk=disk, host_and_boot=lambda: boot), accept)
+        if accept and data.identity.missing:
+            data.accept(data.identity.missing)
+        yield data
+        for _ in range(0 if data.identity.missing else writes):
+            log.write(None, [batch(log.last[0] + 1, log.last[0] + 1, 1)])
+            log.sync()
+        if not crashes:
+            record_stop(data, log, disk)
 
 
-def set_aside(path, number=1, last=(6, 2), why=WIPED, **fields):
-    write(path / f"set-aside-{number}", last, **fields)
-    (path / f"set-aside-{number}/why.txt").write_text(why)
+def run(path, **options):
+    """Run a node on `path`. Returns why its data is outdated, or ""."""
+    with running(path, **options) as data:
+        assert bool(data.identity.missing) == (bool(data.why_outdated) and not options.get("accept"))
+        return data.why_outdated
 
 
-NEWER = {
-    "more entries": {},
-    "fewer entries of a later term": {"last": (4, 3)},
-    "started again after the copy was made": {"starts": ("1-a", "2-b", "3-c")},
-    "the copy was started since": {"starts": ("1-a",)},
-    "the voter of two members": {"seen": {"n2": OTHER}},
-}
-HARMLESS = {
-    "the same entries": {"last": (5, 2)},
-    "set aside for another reason": {"why": "It was damaged."},
-    "another node": {"id": "n2"},
-    "one of three members": {"seen": {"n2": OTHER, "n3": OTHER}},
-    "both were started separately": {"starts": ("1-a", "2-x")},
-    "never started": {"starts": ()},
-}
+def shell(directory, script):
+    subprocess.run(["sh", "-ec", script], cwd=directory, check=True)
 
 
-@pytest.mark.parametrize("saved", NEWER.values(), ids=NEWER)
-def test_a_copy_is_refused_if_newer_data_was_saved(tmp_path, saved):
-    write(tmp_path)
-    set_aside(tmp_path, **saved)
-    with pytest.raises(StartupError, match="--accept-outdated"):
-        refuse_outdated_copy(tmp_path, QuickDisk())
+@pytest.fixture
+def node(tmp_path):
+    run(tmp_path / "n", writes=6)
+    (tmp_path / "n/state.db").touch()
+    return tmp_path / "n"
 
 
-@pytest.mark.parametrize("saved", HARMLESS.values(), ids=HARMLESS)
-def test_other_saved_data_does_not_prevent_a_start(tmp_path, saved):
-    write(tmp_path)
-    set_aside(tmp_path, **saved)
-    refuse_outdated_copy(tmp_path, disk := QuickDisk())
-    assert not disk.handles
+@pytest.fixture
+def copy(node):
+    """A copy that was made while `node` ran."""
+    with running(node):
+        return shutil.copytree(node, node.with_name("copy"))
 
 
-def test_a_directory_that_was_never_started_is_not_treated_as_an_outdated_copy(tmp_path):
-    write(tmp_path, starts=())
-    set_aside(tmp_path)
-    refuse_outdated_copy(tmp_path, QuickDisk())
+@pytest.mark.parametrize(
+    ("crashes", "script"),
+    [
+        (True, "mv n m"),
+        (True, "mv n m; chmod -R g+r m; touch m/*"),
+        (False, "cp -a n m"),
+        (False, "mkdir m; tar -C n -c . | tar -C m -x"),
+    ],
+)
+def test_a_crash_a_rename_and_a_copy_of_a_stopped_node_are_whole(node, crashes, script):
+    run(node, crashes=crashes)
+    shell(node.parent, script)
+    assert not run(node.with_name("m"))
 
 
-def test_the_refusal_names_the_latest_folder(tmp_path):
-    write(tmp_path)
-    for number in (2, 4, 1, 3):
-        set_aside(tmp_path, number)
-    with pytest.raises(StartupError, match="set-aside-4"):
-        refuse_outdated_copy(tmp_path, QuickDisk())
+@pytest.mark.parametrize("script", ["rm -r n; mv copy n", "rm -r n; cp -a copy n", "cp -a copy/. n"])
+def test_a_copy_of_a_running_node_is_outdated_however_it_is_put_back(node, copy, script):
+    shutil.rmtree(node / "log")  # so that the last script leaves no newer segment
+    shell(node.parent, script)
+    assert "was copied while its node was running" in run(node)
 
 
-def test_the_check_does_not_hide_a_lost_log_by_creating_one(tmp_path):
-    write(tmp_path)
-    set_aside(tmp_path)
-    (tmp_path / "log/00000001.log").unlink()
-    refuse_outdated_copy(tmp_path, QuickDisk())
-    assert not any((tmp_path / "log").iterdir())
+def test_a_copy_that_lacks_the_file_running_is_outdated_and_names_its_original(node, copy):
+    (copy / "running").unlink()
+    assert f"was copied from {node} while" in run(copy)
 
 
-def test_the_check_leaves_the_log_of_a_running_node_alone(tmp_path):
-    write(tmp_path)
-    set_aside(tmp_path)
-    disk, unfinished = QuickDisk(), tmp_path / "log/00000002.new"
-    unfinished.touch()
-    lock = disk.lock(tmp_path / "lock")
-    refuse_outdated_copy(tmp_path, disk)
-    disk.close(lock)
-    assert unfinished.exists()
+@pytest.mark.parametrize(("boot", "is_outdated"), [(("host", "next"), False), (("other", "next"), True)])
+def test_inodes_may_change_only_in_a_reboot_of_the_same_host(copy, boot, is_outdated):
+    assert bool(run(copy, boot=boot)) == is_outdated
+
+
+def test_the_verdict_outlasts_restarts_and_reboots_until_it_is_accepted(copy):
+    why = run(copy)
+    assert why == run(copy, crashes=True) == run(copy, boot=("host", "next")) == run(copy, accept=True) != ""
+    assert not run(copy, crashes=True) and not run(copy)
+
+
+def test_a_start_that_fails_early_keeps_the_evidence(copy):
+    DataDirectory(copy, QuickDisk(), ballast_bytes=0).close()
+    assert run(copy)
+
+
+@pytest.mark.parametrize("script", ["rm $newest", "head -n 1 $newest > cut; mv cut $newest"])
+def test_a_log_that_has_lost_its_end_is_outdated(node, script):
+    shell(node, f"newest=$(ls log/*.log | tail -n 1); {script}")
+    assert "but went up to 6 when the node stopped" in run(node)
+
+
+def save(node, folder, why=WIPED):
+    """Imitate a node that has lost its directory, and saves its data in `folder`."""
+    shutil.copytree(node, folder)
+    (folder / "why.txt").write_text(why)
+
+
+@pytest.mark.parametrize("place", ["n", "copy"])
+def test_the_printed_command_brings_back_the_data_that_a_moved_node_has_saved(node, copy, place):
+    save(node, node.with_name(place) / "set-aside-1")
+    shell("/", run(copy).split("`")[1])
+    with running(copy) as data, Log(copy / "log", QuickDisk()) as log:
+        assert not data.why_outdated and log.last[0] == 7
+
+
+def test_saved_data_can_prove_that_a_copy_is_whole(node):
+    with running(node, writes=0):
+        copy = shutil.copytree(node, node.with_name("copy"))
+    save(node, copy / "set-aside-1")
+    assert not run(copy)
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_saved_data_reveals_an_older_copy_of_a_stopped_node_until_that_is_accepted(node, has_record):
+    copy = shutil.copytree(node, node.with_name("copy"))
+    if not has_record:
+        with closing(DataDirectory(copy, QuickDisk(), ballast_bytes=0)) as data:
+            data.change(born=True, starts=data.identity.starts[:-1])
+    run(node, writes=5)
+    save(node, copy / "set-aside-1")
+    assert "is an older copy" in run(copy) and run(copy, accept=True) and not run(copy)
+
+
+def test_other_folders_do_not_count(node):
+    copy = shutil.copytree(node, node.with_name("copy"))
+    run(node)
+    run(stranger := node.with_name("stranger"), writes=9)
+    save(node, copy / "set-aside-1", why="It was damaged.")
+    save(stranger, copy / "set-aside-2")
+    (copy / "set-aside-3").mkdir()
+    assert not run(copy)

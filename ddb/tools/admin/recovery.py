@@ -207,4 +207,4 @@ def _begin_cluster(data: DataDirectory, old: Configuration, last: int) -> None:
     removed = tuple(name for name in old.removed if name not in own)
     config = replace(old, cluster=cluster, members=(), removed=removed)
     founding = {**config.to_json(), "at": at_us // 1000, "last": at_us, "former": old.cluster}
-    data.change(cluster=cluster, founding=founding, seen={}, missing=None)
+    data.change(cluster=cluster, founding=founding, seen={}, missing=None, born=bool(data.identity.born))

@@ -41,10 +41,11 @@ class Crash(BaseException):
 class File:
     """One file: its durable content, its visible content, and the ranges written since the last fdatasync."""
 
-    __slots__ = ("atomic", "durable", "maybe", "now", "path", "version", "written")
+    __slots__ = ("atomic", "durable", "inode", "maybe", "now", "path", "version", "written")
 
-    def __init__(self, path: Path, content: bytes = b"") -> None:
+    def __init__(self, path: Path, content: bytes = b"", inode: str = "") -> None:
         self.path = path
+        self.inode = inode
         self.durable = bytearray(content)
         self.now = bytearray(content)
         self.written: list[tuple[int, int]] = []
@@ -197,6 +198,7 @@ class SimDisk(Disk):
         self.room_bytes: int | None = None
         self.crash_at: int | None = None
         self.changes = 0
+        self.mounts = 0  # counts the power cuts. Each one changes all inodes, as on some real file systems.
         self.on_change: Callable[[str, Path], None] | None = None
         self.down = False
         self._reading: set[int] = set()  # handles that are open for reading only
@@ -220,6 +222,7 @@ class SimDisk(Disk):
             file.path = path
             file.crash(rng)
         self.durable_names = dict(self.names)
+        self.mounts += 1
         self._revive(used_before)
 
     def restart(self, rng: random.Random) -> None:
@@ -264,15 +267,17 @@ class SimDisk(Disk):
 
     def put(self, path: Path, content: bytes) -> None:
         """Create or replace the file durably, with its directories."""
-        self.names[path] = self.durable_names[path] = File(path, content)
+        self.names[path] = self.durable_names[path] = self._new_file(path, content)
         self.directories.update(dict.fromkeys(path.parents))
 
     def copy(self) -> SimDisk:
         """Return a new disk without faults that has the current content of this one, all of it durable."""
         other = SimDisk()
         other.directories.update(self.directories)
+        other.mounts = self.mounts
         for path, file in self.names.items():
             other.put(path, bytes(file.now))
+            other.names[path].inode = file.inode
         return other
 
     # --- names
@@ -306,6 +311,9 @@ class SimDisk(Disk):
 
     def is_at(self, handle: int, path: Path) -> bool:
         return self._file(handle) is self.names.get(path)
+
+    def inode(self, path: Path) -> str:
+        return f"{self.names[path].inode}-{self.mounts}" if path in self.names else ""
 
     def has_name(self, handle: int) -> bool:
         return self._file(handle) in self.names.values()
@@ -352,7 +360,7 @@ class SimDisk(Disk):
                 raise IsADirectoryError(errno.EISDIR, "Is a directory", str(path))
             self._expect_directory(path.parent)
             self._changes("open", path)
-            file = self.names[path] = File(path)
+            file = self.names[path] = self._new_file(path)
         return self._handle(file)
 
     def open_to_read(self, path: Path) -> int:
@@ -557,6 +565,10 @@ class SimDisk(Disk):
         self.down = False
         if self.room_bytes is not None:
             self.room_bytes = max(0, self.room_bytes + used_before - self._used_bytes())
+
+    def _new_file(self, path: Path, content: bytes = b"") -> File:
+        self._next_handle += 1
+        return File(path, content, inode=f"{path}:{self._next_handle}")
 
     def _handle(self, what: File | Path) -> int:
         self._next_handle += 1

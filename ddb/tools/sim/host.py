@@ -551,6 +551,9 @@ class SimOperatingSystem(OperatingSystem):
         host = self._host
         return f"{host.name}.{host.life}.{host.rng.getrandbits(16):04x}"
 
+    def host_and_boot(self) -> tuple[str, str]:
+        return self._host.name, str(self._host.disk.mounts)
+
     def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
         return cast(Server, Listener(self._host, self.sim_loop, (self._host.name, PORT)))
 

@@ -175,6 +175,15 @@ class _System(SimOperatingSystem):
         return _Listener(self._host, self.loop, (host, port))
 
 
+def copy_directory(source_disk, source, disk, target):
+    """Like `cp -a`. Returns the path of each file's copy."""
+    shutil.copytree(source, target, dirs_exist_ok=True)
+    copies = {path: target / path.relative_to(source) for path in source_disk.names if source in path.parents}
+    for path, copy in copies.items():
+        disk.put(copy, source_disk.content(path))
+    return copies
+
+
 class Process(Host):
     """A program with its own directory. While it `is_enabled`, it is restarted after each failure."""
 
@@ -205,11 +214,13 @@ class Process(Host):
         self.is_enabled = False
         self.die(power or self.down)
 
-    def copy_from(self, other):
-        """Take a snapshot of the files of `other`."""
-        shutil.copytree(other.directory, self.directory, dirs_exist_ok=True)
-        for path in other.disk.names:
-            self.disk.put(self.directory / path.relative_to(other.directory), other.disk.content(path))
+    def copy_from(self, other, is_snapshot=True):
+        """Copy the files of `other`. A snapshot of the whole disk keeps their inodes."""
+        copies = copy_directory(other.disk, other.directory, self.disk, self.directory)
+        if is_snapshot and hasattr(other.disk, "mounts"):  # the disk of 5.9.0 has no inodes
+            self.disk.mounts = other.disk.mounts
+            for path, copy in copies.items():
+                self.disk.names[copy].inode = other.disk.names[path].inode
         return self
 
     def _revive(self):
