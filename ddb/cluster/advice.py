@@ -121,14 +121,19 @@ def fenced(settings: NodeSettings, name: str, is_secured: bool, is_old_working: 
     """Why the restored node `name` refuses clients, and what to do (fence.py)."""
     what = f"{name} refuses network clients because it runs on restored data at a member's address"
     if is_old_working:
+        registry = "" if settings.registry else " -ra REGISTRY-HOST:8080"  # or it would create an empty database
         return (
             f"{what}, and that cluster still has a leader. If you meant to replace it, stop its nodes. But one "
-            "lost member needs no restore: stop this node, move its data aside, "
-            f"and start it empty to fetch the current data: {as_new_node(settings, is_secured, moves_data=True)}"
+            "lost member needs no restore: stop this node, move its data aside, and start it empty to fetch the "
+            f"current data: {as_new_node(settings, is_secured, moves_data=True)}{registry}"
         )
+    otherwise = "this node will serve clients once the registry accepts it."
+    if not settings.registry:
+        command = own_command("node", settings.arguments, "--accept-outdated")
+        otherwise = f"to give up its newer writes, restart this node once with: {command}"
     return (
         f"{what}. That cluster was still working after the restore, so start its nodes if you can. Otherwise, "
-        "this node will serve clients once the registry accepts it."
+        f"{otherwise}"
     )
 
 

@@ -219,9 +219,6 @@ class Cluster:
     def _registration(self) -> dict[str, Any]:
         """The fields of this node's `register` request."""
         raft = self._state.raft
-        fields = self.contacts.describe()
-        if self.fence.needs_consent:
-            fields.pop("former", None)  # without it, no registry switches clusters by itself
         if raft.config.members and not self._is_used:
             self._is_used = not is_unused(raft, self._identity.data)
         holdings = Holdings(
@@ -235,7 +232,7 @@ class Cluster:
             fenced=self.fence.verdict,
         )
         voters = {"voter_ids": raft.config.voters} if self._identity.has_certificate else {}
-        return {**fields, "holds": asdict(holdings) | voters}
+        return {**self.contacts.describe(), "holds": asdict(holdings) | voters}
 
     # --- time passes --------------------------------------------------------------------------------------------
 

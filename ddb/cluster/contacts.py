@@ -127,8 +127,6 @@ class Contacts:
         }
         if identity.is_automatic:
             fields["automatic"] = True
-        if former := identity.data.identity.former:
-            fields["former"] = former
         if identity.has_certificate and self._removals.ids:
             fields["removed"] = self._removals.ids
         if identity.requires_tls(self._state.raft.config) and identity.cluster_id:

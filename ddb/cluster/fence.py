@@ -2,14 +2,13 @@
 
 Say A and B are running, and somebody "repairs" C from a backup. C is now a cluster of its own, but clients still know
 C's address. They would read old values there, and acquire locks that others hold. So until C's new cluster is
-established, C asks the old members every second whether they have a leader. A node without a registry doesn't ask.
+established, C asks the old members every second whether they have a leader.
 
 Invariants:
 - Network clients wait until each old member has answered or timed out once. The Unix socket always works.
 - A node that finds itself at a member's address in a working cluster is *fenced*: it refuses network clients there.
-  The fence survives an outage of the working cluster, a restart and a damaged file. It lifts only when the registry
-  accepts a registration in which the node says that it is fenced (discovery/switching.py).
-- After CONSENT_AFTER_S beside a working cluster, at any address, the node stops asking the registry to switch.
+  The fence survives an outage of the working cluster, a restart and a damaged file. Only the operator lifts it: through
+  the registry (discovery/switching.py), or with --accept-outdated if the node has no registry.
 - A cluster works only if a majority confirms its leader, so a straggler can't block a recovery.
 """
 
@@ -34,15 +33,16 @@ from ddb.net.inquiry import inquire
 from ddb.net.responders import attempt
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.host_port import format_address, parse_address
+from ddb.protocol.phrases import ONLY_ENCRYPTED
 from ddb.raft import Raft
-from ddb.security.tls import OTHER_AUTHORITY, dial, unverified
+from ddb.security.tls import NO_TLS, OTHER_AUTHORITY, dial, unverified
 from ddb.storage.disk import read_file, replace_durably
 from ddb.util.log_once import LogOnce
 
 log = logging.getLogger("ddb.node")
 
 ASK_EVERY_S: Final = 1.0
-CONSENT_AFTER_S: Final = 60.0
+OTHER_SECURITY: Final = (OTHER_AUTHORITY, ONLY_ENCRYPTED, NO_TLS)
 REFUSAL: Final = "This node runs on restored data and is not a member of the cluster; use another node."
 
 Reply = dict[str, Any]
@@ -56,7 +56,6 @@ class Origin:
     former: str | None = None  # the cluster from which the data came
     members: list[str] = field(default_factory=list)  # the addresses of the former cluster's members
     fenced: list[str] = field(default_factory=list)  # the addresses at which this node refuses clients
-    beside_s: float = 0.0  # how long this node has run beside a working cluster, in total
 
 
 class State(enum.Enum):
@@ -73,7 +72,7 @@ def decide_fence(is_fenced: bool, has_asked_all: bool, is_accepted: bool, is_alo
 
     `is_fenced` means that the node was found at a member's address in a working cluster. `is_alone_in_place` means that
     the node is at an old member's address, and is still the only member of its new cluster. `is_accepted` means that
-    the registry has accepted the new cluster.
+    the registry, or else the operator, has accepted the new cluster.
     """
     if is_fenced:
         return State.CLOSED
@@ -108,6 +107,7 @@ class Fence:
         self._disconnect = disconnect
         self._path = identity.data.path / "restored.json"
         self._registry = format_address(*settings.registry) if settings.registry else ""
+        self._has_consent = settings.accept_outdated and not settings.registry
         self._origin = Origin(None)
         self._is_origin_lost = False  # the node may have been fenced at any address
         self._replies: dict[str, Reply] = {}  # by address: the latest reply, or {} after a failure
@@ -128,21 +128,26 @@ class Fence:
         elif origin is not None:
             self._origin = origin
         elif former or self._disk.exists(self._path):  # the file is damaged or gone, so assume the worst
-            self._origin = Origin(cluster, former, beside_s=CONSENT_AFTER_S)
+            self._origin = Origin(cluster, former)
             self._is_origin_lost = True
             log.warning("%s is damaged or missing, so this node assumes that its old cluster still works.", self._path)
-        if self._registry and cluster and self._origin.cluster == cluster:
+        can_ask = self._registry or self._is_origin_lost or not self._own.issuperset(self._origin.members)
+        if can_ask and cluster and self._origin.cluster == cluster:
             self.is_active = True
+            if self._has_consent:
+                self._lift()
             self._decide(has_asked_all=False)
             self._tick()
 
     def _load(self) -> Origin | None:
         """The content of restored.json, or None if it is missing or damaged."""
         try:
-            origin = Origin(**json.loads(read_file(self._disk, self._path)))
+            fields = json.loads(read_file(self._disk, self._path))
+            fields.pop("beside_s", None)  # 5.9.0 wrote this
+            origin = Origin(**fields)
             for address in (*origin.members, *origin.fenced):
                 parse_address(address)
-            return origin if type(origin.cluster) is str and origin.beside_s >= 0 else None
+            return origin if type(origin.cluster) is str else None
         except FileNotFoundError, AttributeError, TypeError, ValueError, DdbError:
             return None
         except OSError as error:
@@ -152,15 +157,13 @@ class Fence:
         """Handle the registry's acceptance of the registration `request`. If the request said that this node is fenced,
         lift the fence, and ask the old members again."""
         if request["holds"]["fenced"]:
-            self._save(replace(self._origin, fenced=[]))
-            self._is_origin_lost = False
-            self._replies.clear()
+            self._lift()
             self._decide(has_asked_all=False)
 
-    @property
-    def needs_consent(self) -> bool:
-        """Whether only the operator may switch the registry to this node's cluster."""
-        return self.is_active and self._origin.beside_s >= CONSENT_AFTER_S
+    def _lift(self) -> None:
+        self._save(replace(self._origin, fenced=[]))
+        self._is_origin_lost = False
+        self._replies.clear()
 
     def admits(self, request: Reply, responder: Responder, retry: Callable[[Reply, Responder], None]) -> bool:
         """Whether to handle `request` now. A postponed request goes to `retry`; a refused one raises ShuttingDown."""
@@ -228,11 +231,7 @@ class Fence:
     def _tick(self) -> None:
         if not self.is_active:
             return
-        # If the registry lists nodes and none answers, those nodes may still be working behind a firewall.
-        is_unknown = self._listed() and not any(map(self._replies.get, self._listed()))
-        if (self._working() or is_unknown) and not self.needs_consent:
-            self._save(replace(self._origin, beside_s=self._origin.beside_s + ASK_EVERY_S))
-        self._ask({self._registry, *self._origin.members, *self._origin.fenced, *self._replies})
+        self._ask({self._registry, *self._origin.members, *self._origin.fenced, *self._replies} - {""})
         self._loop.call_later(ASK_EVERY_S, self._tick)
 
     def _ask(self, addresses: set[str]) -> None:
@@ -246,15 +245,16 @@ class Fence:
             inquire(self._loop, address, encrypt, requests, partial(self._on_replies, address))
 
     def _on_replies(self, address: str, reason: str, reply: Reply, ready: Reply | None = None) -> None:
-        if OTHER_AUTHORITY not in reason or address not in self._origin.members:
+        if address not in self._origin.members or not any(one in reason for one in OTHER_SECURITY):
             self._learn(address, reply, bool(ready))
             return
 
-        # This node's certificate is from a new registry. So the old member refuses `status`, but answers `ready`.
+        # This node is not secured in the same way as the old member, which refuses `status`, but answers `ready`.
         def on_ready(_: str, ready: Reply) -> None:
             self._learn(address, {"cluster": self._origin.former}, bool(ready))
 
-        inquire(self._loop, address, partial(dial, context=unverified()), [{"op": "ready"}], on_ready)
+        encrypt = None if NO_TLS in reason else partial(dial, context=unverified())
+        inquire(self._loop, address, encrypt, [{"op": "ready"}], on_ready)
 
     def _learn(self, address: str, reply: Reply, is_ready: bool) -> None:
         self._asking.remove(address)
@@ -276,13 +276,14 @@ class Fence:
         origin = self._origin
         before = self._state
         is_in_place = len(origin.members) > 1 and not self._own.isdisjoint(origin.members)
+        is_accepted = self._has_consent or self._is_registered()
         self._state = state = decide_fence(
             self._is_origin_lost or not self._own.isdisjoint(origin.fenced),
             has_asked_all,
             # DONE deletes restored.json. While identity.json names the former cluster, a restart would take the missing
             # file for damage.
-            self._is_registered() and not self._identity.data.identity.former and self._asking.issubset(self._replies),
-            is_in_place and len(self._raft.config.members) == 1,
+            is_accepted and not self._identity.data.identity.former and self._asking.issubset(self._replies),
+            is_in_place and len(self._raft.config.members) == 1 and not self._has_consent,
         )
         if state is State.CLOSED and before is State.OPEN:
             self._disconnect()

@@ -163,7 +163,7 @@ class Gatekeeper:
                 self._bootstrap.change(seen=True)
             return
         if switch in (Switch.ADOPT, Switch.REPLACE):
-            is_stranger = self._security.is_newly_certified(node.id) and not (node.holds.restored or node.former)
+            is_stranger = self._security.is_newly_certified(node.id) and not node.holds.restored
             self._switch_to(node, switch, is_adoption=not situation.is_lost and (switch is Switch.ADOPT or is_stranger))
             return
         if switch is Switch.YIELD and situation.rival:

@@ -19,23 +19,21 @@ def refusal(switch: Switch, node: RegisteredNode, situation: Situation, consent:
         case Switch.CHECKING:
             return WrongCluster("It is waiting for this node to check whether the old cluster has stopped.")
         case Switch.FENCED:
-            how = f"To do that, stop its nodes and {run}"
-            if served not in (None, node.cluster) and node.former and not situation.is_secured:
-                how = "That happens if all its nodes stop during this node's first minute beside it."
             what = "The old cluster was still working after the restore, so replacing it would discard newer writes."
-            return WrongCluster(f"{what} {how}")
+            return WrongCluster(f"{what} To do that, stop its nodes and {run}")
         case Switch.NEEDS_CONSENT:
-            why = "has lost its data" if served is None else f"serves cluster {served}"
+            why = "has lost its data"
+            if served is not None:
+                why = f"serves cluster {served}, whose writes since the backup or the failure a switch would discard"
             return WrongCluster(
                 f"The registry {why}. To switch it to {node.name}'s cluster, run this on the registry's host: {consent}"
             )
         case Switch.STILL_RUNNING:
-            now = f" To switch now, {run}" if situation.is_minority else ""
             return WrongCluster(
                 f"Node {node.name} belongs to a new cluster, but these nodes of the old cluster {served} were running "
                 f"within the last {wait_s:g} s: {', '.join(sorted(one.name for one in situation.recent))}. The "
                 f"registry will switch to the new cluster once they have been stopped for {wait_s:g} s. To keep both "
-                f"clusters, use a separate registry for this node.{now}"
+                "clusters, use a separate registry for this node."
             )
         case Switch.TOO_EARLY:
             return WrongCluster(

@@ -65,7 +65,6 @@ class RegisteredNode(Contact):
     is_secured: bool = False  # whether its cluster requires TLS and credentials
     is_automatic: bool = False  # whether it chose its address by itself
     is_beside_registry: bool = False  # whether it runs on the registry's host
-    former: str | None = None  # the cluster that it asks to replace, after `ddb restore` or `ddb recover`
     voters: tuple[str, ...] = ()  # the ids of its cluster's voters, if that is secured
 
     @property
@@ -102,7 +101,6 @@ def parse_node(request: Request, connection: ClientConnection, now: float) -> Re
         is_secured=request.get("secured") is True,
         is_automatic=request.get("automatic") is True,
         is_beside_registry=connection.ends.is_within_host,
-        former=None if request.get("former") is None else str(request["former"]),
         voters=tuple(map(str, voters[:NODES_MAX])) if type(voters) is list else (),
     )
 

@@ -1,10 +1,9 @@
 """Which cluster a registry serves. gatekeeper.py acts on this decision, and refusals.py explains it.
 
 A registry serves one cluster, because clients expect the same data at every node on its list. Another cluster takes the
-place of the current one in three cases:
+place of the current one in two cases:
 - The current one is a lone node that was never written to, and the other has data.
 - The current one has stopped, and the operator has consented (secured_registry.py).
-- The current one has stopped, the registry is open, and the other was just restored (cluster/fence.py).
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ class Switch(enum.Enum):
     CHECKING = "checking"  # the node was restored, and its old cluster may not have stopped
     FENCED = "fenced"  # the node was restored, and has seen its old cluster work
     NEEDS_CONSENT = "consent"
-    STILL_RUNNING = "running"  # the current cluster has not stopped
+    STILL_RUNNING = "running"  # a majority of the current cluster may still run
     TOO_EARLY = "early"  # the current cluster's nodes have not had time to register
     WAS_REPLACED = "replaced"  # the node's cluster was replaced on purpose
     OTHER_CLUSTER = "other"
@@ -78,12 +77,12 @@ def decide_switch(node: RegisteredNode, situation: Situation) -> Switch:
         return Switch.KEEP
     if grant.cluster is None:
         return Switch.NEEDS_CONSENT if situation.is_lost and not situation.has_consent else Switch.ADOPT
-    if not situation.has_consent and node.former is None:
-        return Switch.WAS_REPLACED if node.cluster in grant.replaced else Switch.OTHER_CLUSTER
-    if not situation.has_consent and situation.is_secured:
-        return Switch.NEEDS_CONSENT
-    # Say A, B and C are running, and somebody tries out a backup with the same registry. If the registry switched now,
-    # it would send clients to the backup's old data. With consent, it is enough that no majority remains.
-    if situation.recent and not (situation.is_minority and situation.has_consent):
+    # Say A, B and C are stopped, and somebody tries out a backup with the same registry. If the registry switched by
+    # itself, it would send clients to the backup's old data, and turn A, B and C away.
+    if not situation.has_consent:
+        if node.cluster in grant.replaced:
+            return Switch.WAS_REPLACED
+        return Switch.NEEDS_CONSENT if holds.restored else Switch.OTHER_CLUSTER
+    if not situation.is_minority:
         return Switch.STILL_RUNNING
     return Switch.REPLACE if situation.has_listened else Switch.TOO_EARLY

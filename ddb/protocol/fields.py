@@ -20,7 +20,6 @@ _TEXT: Final = {
     "do": "kill, freeze, isolate, restart, prolong or heal",
     "address": "the node's HOST:PORT",
     "cluster": "the id of the node's cluster",
-    "former": "the cluster from which the node's data was restored",
     "automatic": "whether the node chose its address by itself",
     "holds": "a summary of the node's data",
     "secret": "the secret of a join code, in hexadecimal",

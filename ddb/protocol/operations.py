@@ -322,7 +322,7 @@ REGISTRY_TOPICS: Final[Topics] = {
     "For nodes": {
         "register": _at_registry().described(
             "Register a node or renew its registration.",
-            "ID NAME ADDRESS cluster? former? removed? secured? holds? automatic?",
+            "ID NAME ADDRESS cluster? removed? secured? holds? automatic?",
             "example n9 127.0.0.1:8059",
         ),
         "resolve": _at_registry().described(

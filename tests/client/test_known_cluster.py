@@ -143,7 +143,8 @@ def test_clients_stay_with_a_working_cluster_beside_a_copy_of_its_backup(do, tmp
         assert processes.run("ddb.tools.cli.main", "restore", backup, "--data-dir", copy.directory).returncode == 0
         copy.address = leader.address
         copy.start()
-        wait(lambda: all(node.ask(op="ready")["ok"] for node in (copy, *cluster.running)))
+        wait(lambda: all(node.ask(op="ready")["ok"] for node in cluster.running))
+        wait(lambda: "runs on restored data" in copy.ask(op="ready").get("message", ""))
         do(db.put("k", VALUE, timeout_s=HANG_S))
         assert cluster.running[0].ask(op="get", key="k")["value"] == VALUE
 

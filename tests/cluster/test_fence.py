@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from ddb.cluster import fence
-from ddb.cluster.fence import CONSENT_AFTER_S, Fence
+from ddb.cluster.fence import Fence
 from ddb.config import NodeSettings
 from ddb.errors import ShuttingDown, StartupError
 from ddb.protocol.messages import Configuration, Member
@@ -96,10 +96,10 @@ def test_a_restart_during_the_founding_keeps_only_this_cluster_s_file(start, clu
     assert (node.file["cluster"], node.file["fenced"]) == ("new", fenced)
 
 
-@pytest.mark.parametrize("damage", [{"members": ["a:b"]}, {"fenced": [""]}, {"cluster": 1}, {"beside_s": -1}])
+@pytest.mark.parametrize("damage", [{"members": ["a:b"]}, {"fenced": [""]}, {"cluster": 1}, {"unknown": 1}])
 def test_a_file_with_a_bad_field_closes_the_fence(start, damage):
     node = start(ORIGIN | damage)
-    assert node.fence.verdict is True and node.fence.needs_consent
+    assert node.fence.verdict is True
 
 
 def test_an_unreadable_file_stops_the_start(monkeypatch):
@@ -154,28 +154,10 @@ def test_the_reason_for_a_closed_fence_is_logged_once_all_have_replied(start, ca
     assert "restored" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("replies", "beside_s"),
-    [
-        ({}, 0),
-        ({"registry:1": LISTED}, 1),
-        ({"registry:1": LISTED, "a:1": {"cluster": "old"}}, 0),
-        ({"a:1": WORKING}, 1),
-    ],
-    ids=["nobody", "listed but silent", "one answers without a leader", "working"],
-)
-def test_time_counts_beside_a_cluster_that_may_be_working(start, replies, beside_s):
-    node = start(address="spare:1")
-    node.answer(replies)
-    node.tick()
-    assert node.file.get("beside_s", 0) == beside_s
-
-
-def test_the_file_is_not_rewritten_once_consent_is_needed(start):
-    node = start({**ORIGIN, "beside_s": CONSENT_AFTER_S}, address="spare:1")
+def test_the_file_of_the_previous_release_is_read(start):
+    node = start({**ORIGIN, "beside_s": 60.0}, address="spare:1")
     node.answer({"a:1": WORKING})
-    node.tick()
-    assert node.file["beside_s"] == CONSENT_AFTER_S
+    assert node.fence.verdict is False
 
 
 @pytest.mark.parametrize(
@@ -189,11 +171,11 @@ def test_the_file_is_not_rewritten_once_consent_is_needed(start):
     ],
 )
 def test_it_stops_watching_once_the_new_cluster_is_established(start, old, new, is_registered, former, ends):
-    node = start({**ORIGIN, "members": old, "beside_s": CONSENT_AFTER_S}, former=former)
+    node = start({**ORIGIN, "members": old}, former=former)
     node.is_registered = is_registered
     node.raft.config = config("new", ["c:1", "d:1"][:new])
     node.answer()
-    assert node.fence.is_active == node.fence.needs_consent == node.disk.exists(FILE) == (not ends)
+    assert node.fence.is_active == node.disk.exists(FILE) == (not ends)
     node.tick()
     assert bool(node.timers) == bool(node.asked) == (not ends)
 

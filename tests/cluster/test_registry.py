@@ -156,27 +156,33 @@ def test_a_restored_cluster_replaces_the_old_one_after_its_nodes_are_gone(empty:
     """`ddb restore` and `ddb recover` make such a cluster."""
     empty.register(1, "old")
     empty.register(2, "old")
-    with pytest.raises(WrongCluster, match="60 s: n2"):
-        empty.register(1, "new", former="old")
-    empty.ask("unregister", id="id2")
+    first, second = ({"id": f"{number}{ID}", "holds": {"restored": True}} for number in (1, 2))
+    with pytest.raises(WrongCluster, match=f"--cluster-of {first['id']}"):
+        empty.register(1, "new", **first)
+    empty.ask("invite", cluster_of=first["id"])
+    with pytest.raises(WrongCluster, match="60 s: n1, n2"):
+        empty.register(1, "new", **first)
+    for id in ("id1", "id2"):
+        empty.ask("unregister", id=id)
     with pytest.raises(WrongCluster, match="still waiting for nodes of cluster old"):
-        empty.register(1, "new", former="old")
+        empty.register(1, "new", **first)
     empty.now_s = 3.0
-    empty.register(1, "new", former="old")
+    empty.register(1, "new", **first)
     assert empty.file.load() == Grant("new", None, True, replaced=("old",))
-    empty.register(1, "new", former="old")
+    empty.register(1, "new", **first)
     with pytest.raises(WrongCluster, match=r"old has been replaced by cluster new") as refused:
         empty.register(2, "old")
     assert refused.value.fields == {"replaced": True}
     empty.now_s = 6.0
     empty.registry.tick()
+    empty.ask("invite", cluster_of=second["id"])
     with pytest.raises(WrongCluster, match="in the last 60 s: n1"):  # it may only pause
-        empty.register(2, "newer", former="old")
+        empty.register(2, "newer", **second)
     empty.now_s = 63.0
     empty.registry.tick()
-    empty.register(2, "newer", former="old")
+    empty.register(2, "newer", **second)
     assert empty.file.load() == Grant("newer", None, True, replaced=("old", "new"))
-    empty.ask("unregister", id="id2")
+    empty.ask("unregister", id=second["id"])
     with pytest.raises(WrongCluster, match=f"old has been replaced.*--cluster-of {ID}"):
         empty.register(3, "old", id=ID)
     empty.ask("invite", cluster_of=ID)
@@ -265,11 +271,11 @@ def test_operator_approval_replaces_the_old_cluster_only_if_it_has_no_majority(e
 
 def test_a_new_registry_waits_for_a_restored_node_to_check_its_old_cluster(fresh: Service) -> None:
     restored = {**USED, "restored": True}
-    refusal(fresh, 1, "new", former="old", holds=restored)
+    refusal(fresh, 1, "new", holds=restored)
     assert not fresh.may_found(2)
-    refusal(fresh, 1, "new", former="old", holds={**restored, "fenced": False})  # the old members may yet register
+    refusal(fresh, 1, "new", holds={**restored, "fenced": False})  # the old members may yet register
     fresh.now_s = 3.0
-    assert fresh.register(1, "new", former="old", holds={**restored, "fenced": False})["cluster"] == "new"
+    assert fresh.register(1, "new", holds={**restored, "fenced": False})["cluster"] == "new"
 
 
 def test_an_empty_node_is_no_sign_that_a_restarted_registry_has_heard_its_members(file: GrantFile) -> None:
@@ -277,8 +283,9 @@ def test_an_empty_node_is_no_sign_that_a_restarted_registry_has_heard_its_member
     service = Service(file)
     service.register(2, "old", holds={"members": 0})
     service.now_s = 10.0
+    service.ask("invite", cluster_of=ID)
     with pytest.raises(WrongCluster, match="has just started"):
-        service.register(1, "new", former="old", holds={**USED, "restored": True, "fenced": False})
+        service.register(1, "new", id=ID, holds={**USED, "restored": True, "fenced": False})
 
 
 def test_with_expect_the_founder_waits_for_that_many(fresh: Service) -> None:

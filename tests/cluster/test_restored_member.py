@@ -13,8 +13,9 @@ from ddb.cluster.repair import set_data_aside
 from ddb.config import NodeSettings
 from ddb.errors import DdbError
 from ddb.net import inquiry
+from ddb.net.client_connection import PLAIN_REFUSED
 from ddb.node import Node
-from ddb.security.tls import OTHER_AUTHORITY
+from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
 from ddb.tools.admin.recovery import Recovery, restore
 from ddb.tools.sim.clients import Caller
 from ddb.tools.sim.host import PORT
@@ -45,12 +46,14 @@ class Accident(Simulated):
         restore(FILE, Path("/restored"), host.disk)
         self.start(name, **settings)
 
-    def start(self, name="n3", directory="/restored", registry=("registry", PORT)):
+    def start(self, name="n3", directory="/restored", registry=("registry", PORT), **options):
         """Start the node without the simulator's invariants, which assume a single cluster."""
         host = self.cluster.hosts[name]
         if host.program is not None:
             host.die(power=False)
-        settings = NodeSettings(Path(directory), registry, name, PORT, name=name, timing=CALM, ballast_bytes=8192)
+        settings = NodeSettings(
+            Path(directory), registry, name, PORT, name=name, timing=CALM, ballast_bytes=8192, **options
+        )
 
         def boot(system):
             if why := host.superseded:
@@ -103,7 +106,7 @@ def test_it_refuses_clients_from_the_start(sim, how):
         sim.start(directory="/n3")
     elif how == "first run alone":
         sim.restore(registry=None)
-        assert sim.serves()
+        assert not sim.serves() and "-ra REGISTRY-HOST:8080" in "".join(sim.node("n3").cluster.warnings())
         sim.run(1)
         sim.start()
     else:
@@ -120,7 +123,7 @@ def test_a_restart_during_an_outage_of_the_old_cluster_does_not_lift_the_fence(s
     if is_damaged:
         sim.cluster.hosts["n3"].disk.put(Path("/restored/restored.json"), b"{")
     sim.start()
-    assert sim.node("n3").cluster.fence.needs_consent == is_damaged and not sim.serves()
+    assert not sim.serves()
 
 
 def test_clients_wait_while_the_old_members_are_slow_to_answer(sim):
@@ -164,13 +167,26 @@ def test_a_restored_node_serves_until_the_old_cluster_regains_a_majority(sim):
     assert not sim.serves() and connected.is_over
 
 
-def test_it_stops_asking_the_registry_to_switch_once_it_needs_consent(sim, monkeypatch):
-    monkeypatch.setattr("ddb.cluster.fence.CONSENT_AFTER_S", 3.0)
-    sim.restore()
-    introduce = sim.node("n3").cluster.contacts.discovery._introduce
-    assert introduce()["former"] == sim.original
+def test_without_a_registry_the_fence_lasts_until_the_operator_lifts_it_after_the_old_cluster_has_stopped(sim):
+    sim.restore(registry=None, accept_outdated=True)
+    assert not sim.serves()
+    sim.stop_members()
     sim.run(5)
-    assert "former" not in introduce()
+    sim.start(registry=None)
+    assert not sim.serves() and "--accept-outdated" in "".join(sim.node("n3").cluster.warnings())
+    for accepts in (True, False):
+        sim.start(registry=None, accept_outdated=accepts)
+        assert sim.serves()
+        sim.run(3)
+        assert not sim.node("n3").cluster.fence.is_active
+
+
+@pytest.mark.parametrize(("name", "is_outage"), [("spare", False), ("n3", True)])
+def test_without_a_registry_it_serves_at_a_spare_address_or_if_the_old_cluster_is_gone(sim, name, is_outage):
+    if is_outage:
+        happen(sim, name, "outage")
+    sim.restore(name, registry=None)
+    assert sim.serves(name)
 
 
 def test_it_refuses_clients_at_the_address_of_a_member_that_joined_after_the_backup(sim):
@@ -181,14 +197,15 @@ def test_it_refuses_clients_at_the_address_of_a_member_that_joined_after_the_bac
     assert not sim.serves("n4")
 
 
-def test_it_refuses_clients_even_if_the_old_members_reject_its_certificate(sim, monkeypatch):
-    """Its certificate is from a new registry, so it can only ask the old members whether they are ready."""
+@pytest.mark.parametrize("reason", [OTHER_AUTHORITY, PLAIN_REFUSED, NO_TLS])
+def test_it_refuses_clients_even_if_the_old_members_are_secured_differently(sim, monkeypatch, reason):
+    """Its certificate is missing or from a new registry, so it can only ask the old members whether they are ready."""
 
     def inquire(loop, address, encrypt, requests, done):
         if requests[0]["op"] == "ready":
             inquiry.inquire(loop, address, None, requests, done)
         else:
-            loop.post(done, OTHER_AUTHORITY, {})
+            loop.post(done, reason, {})
 
     monkeypatch.setattr("ddb.cluster.fence.inquire", inquire)
     sim.restore()
@@ -196,13 +213,14 @@ def test_it_refuses_clients_even_if_the_old_members_reject_its_certificate(sim, 
 
 
 @pytest.mark.slow
-def test_a_restored_node_takes_over_if_the_old_nodes_stop_within_a_minute(sim):
-    sim.restore()
-    sim.run(10)
+def test_a_trial_restore_while_the_members_are_stopped_does_not_lock_them_out(sim):
     sim.stop_members()
-    sim.wait(lambda: sim.has_switched, within_s=60)  # n3's former self was killed, and may only be paused
-    sim.run(2)
-    assert sim.serves()
+    sim.run(5)
+    sim.restore("spare")
+    sim.run(70)
+    assert not sim.has_switched and "--cluster-of" in "".join(sim.node("spare").cluster.warnings())
+    happen(sim, "spare", "return")
+    assert Talk(sim, "n1", "").ask(op="get", key="new")["found"]
 
 
 @pytest.mark.slow
@@ -212,11 +230,9 @@ def test_empty_nodes_that_contacted_a_leftover_old_member_still_join_the_restore
     sim.start("n1", "/empty")
     sim.restore()
     sim.wait(lambda: sim.node("n1").identity.cluster_id == sim.original)
-    sim.run(2)
-    assert "--cluster-of" not in "".join(sim.node("n3").cluster.warnings())  # the killed nodes may only be paused
     sim.wait(lambda: "--cluster-of" in "".join(sim.node("n3").cluster.warnings()), within_s=70)
     sim.registry.service.security.invite({"cluster_of": sim.node("n3").identity.id})
-    sim.wait(lambda: len(sim.raft("n3").config.members) == 2)
+    sim.wait(lambda: len(sim.raft("n3").config.members) == 2, within_s=70)  # the killed nodes may only be paused
     sim.run(2)
     assert not sim.cluster.hosts["n3"].disk.exists(Path("/restored/restored.json"))
 
@@ -238,12 +254,12 @@ def test_a_restored_node_accepted_by_a_new_registry_stops_serving_when_the_old_m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["n3", "elsewhere", "firewalled"])
-def test_a_restored_node_needs_approval_after_running_alongside_the_old_cluster_for_a_minute(sim, name):
+def test_a_restored_node_needs_approval_after_running_alongside_the_old_cluster(sim, name):
     sim.restore(name)
     if name == "firewalled":
         sim.cut_off(name)
     for _ in range(2):
-        sim.run(35)
+        sim.run(5)
         sim.start(name)
     sim.stop_members()
     sim.run(10)

@@ -290,7 +290,13 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     assert cluster.client().call({"op": "member_remove", "name": stranger})["ok"]
     wait(lambda: machine_of(stranger) in grant.read_text(), what="the registry refuses it")
     registry.restart()  # it remembers that, and has not heard of the members
-    register = {"op": "register", "name": "n9", "address": "127.0.0.1:1", "cluster": "evil", "former": said["cluster"]}
+    register = {
+        "op": "register",
+        "name": "n9",
+        "address": "127.0.0.1:1",
+        "cluster": "evil",
+        "holds": {"restored": True},
+    }
     for other in (id, f"{id}+1"):
         for request in (register, {**register, "cluster": None}, {"op": "bootstrap", "cluster": "evil"}):
             with pytest.raises(StartupError, match="was removed from the cluster"):

@@ -22,10 +22,9 @@ NODES = {
     "5.6": {"cluster": "B"},
     "unused": {"cluster": "B", "holds": UNUSED},
     "empty": {"cluster": "B", "holds": {"members": 0}},
-    "checking": {"cluster": "B", "former": "A", "holds": RESTORED},
-    "restored": {"cluster": "B", "former": "A", "holds": RESTORED | {"fenced": False}},
-    "fenced": {"cluster": "B", "former": "A", "holds": RESTORED | {"fenced": True}},
-    "overdue": {"cluster": "B", "holds": RESTORED | {"fenced": True}},  # it ran beside cluster A for a minute
+    "checking": {"cluster": "B", "holds": RESTORED},
+    "restored": {"cluster": "B", "holds": RESTORED | {"fenced": False}},
+    "fenced": {"cluster": "B", "holds": RESTORED | {"fenced": True}},
 }
 REFUSALS = {
     "waiting for this node to check": "check",
@@ -39,57 +38,57 @@ REFUSALS = {
 # A cell is the cluster that the registry serves after accepting the node, or else why it refuses the node.
 # "leave" tells the node to give up its cluster.
 TABLE = """
-                                member   lone     other    5.6      unused   empty    checking restored fenced   overdue
-new                             A        A        B        B        B        B        check    B        fenced   fenced
-new+consent                     A        A        B        B        B        B        B        B        B        B
-new+secured                     A        A        B        B        B        B        check    B        fenced   fenced
-new+secured+consent             A        A        B        B        B        B        B        B        B        B
-new+starting                    A        A        B        B        B        B        check    check    fenced   fenced
-new+starting+consent            A        A        B        B        B        B        B        B        B        B
-new+starting+secured            A        A        B        B        B        B        check    check    fenced   fenced
-new+starting+secured+consent    A        A        B        B        B        B        B        B        B        B
-majority                        A        A        other    other    leave>A  other    running  running  fenced   fenced
-majority+consent                A        A        running  running  leave>A  running  running  running  running  running
-majority+secured                A        A        other    other    other    other    consent  consent  fenced   fenced
-majority+secured+consent        A        A        running  running  running  running  running  running  running  running
-minority                        A        A        other    other    leave>A  other    running  running  fenced   fenced
-minority+consent                A        A        B        B        leave>A  B        B        B        B        B
-minority+secured                A        A        other    other    other    other    consent  consent  fenced   fenced
-minority+secured+consent        A        A        B        B        B        B        B        B        B        B
-killed                          A        A        other    other    other    other    running  running  running  other
-killed+consent                  A        A        running  running  running  running  running  running  running  running
-killed+secured                  A        A        other    other    other    other    consent  consent  consent  other
-killed+secured+consent          A        A        running  running  running  running  running  running  running  running
-stopped                         A        A        other    other    leave>A  other    B        B        B        other
-stopped+consent                 A        A        B        B        leave>A  B        B        B        B        B
-stopped+secured                 A        A        other    other    other    other    consent  consent  consent  other
-stopped+secured+consent         A        A        B        B        B        B        B        B        B        B
-silent                          A        A        other    other    other    other    B        B        B        other
-silent+consent                  A        A        B        B        B        B        B        B        B        B
-silent+secured                  A        A        other    other    other    other    consent  consent  consent  other
-silent+secured+consent          A        A        B        B        B        B        B        B        B        B
-silent+starting                 A        A        other    other    other    other    early    early    early    other
-silent+starting+consent         A        A        early    early    early    early    early    early    early    early
-silent+starting+secured         A        A        other    other    other    other    consent  consent  consent  other
-silent+starting+secured+consent A        A        early    early    early    early    early    early    early    early
-unusedA                         A        A        other    other    leave>A  other    running  running  fenced   fenced
-unusedA+consent                 A        A        running  running  leave>A  running  running  running  running  running
-unusedA+secured                 A        A        other    other    other    other    consent  consent  fenced   fenced
-unusedA+secured+consent         A        A        running  running  running  running  running  running  running  running
-rival                           A        leave>B  other    other    leave>A  other    B        B        fenced   fenced
-rival+consent                   A        leave>B  B        B        leave>A  B        B        B        B        B
-rival+secured                   A        leave>B  other    other    other    other    consent  consent  fenced   fenced
-rival+secured+consent           A        leave>B  B        B        B        B        B        B        B        B
-replacedB                       A        A        replaced replaced replaced leave>A  B        B        B        replaced
-replacedB+consent               A        A        B        B        B        leave>A  B        B        B        B
-replacedB+secured               A        A        replaced replaced replaced leave>A  consent  consent  consent  replaced
-replacedB+secured+consent       A        A        B        B        B        leave>A  B        B        B        B
-servesB                         other    other    B        B        B        B        B        B        fenced   fenced
-servesB+consent                 A        A        B        B        B        B        B        B        B        B
-servesB+secured                 other    other    B        B        B        B        B        B        fenced   fenced
-servesB+secured+consent         A        A        B        B        B        B        B        B        B        B
-lost+secured                    consent  consent  consent  consent  consent  consent  check    consent  fenced   fenced
-lost+secured+consent            A        A        B        B        B        B        B        B        B        B
+                                member   lone     other    5.6      unused   empty    checking restored fenced
+new                             A        A        B        B        B        B        check    B        fenced
+new+consent                     A        A        B        B        B        B        B        B        B
+new+secured                     A        A        B        B        B        B        check    B        fenced
+new+secured+consent             A        A        B        B        B        B        B        B        B
+new+starting                    A        A        B        B        B        B        check    check    fenced
+new+starting+consent            A        A        B        B        B        B        B        B        B
+new+starting+secured            A        A        B        B        B        B        check    check    fenced
+new+starting+secured+consent    A        A        B        B        B        B        B        B        B
+majority                        A        A        other    other    leave>A  other    consent  consent  fenced
+majority+consent                A        A        running  running  leave>A  running  running  running  running
+majority+secured                A        A        other    other    other    other    consent  consent  fenced
+majority+secured+consent        A        A        running  running  running  running  running  running  running
+minority                        A        A        other    other    leave>A  other    consent  consent  fenced
+minority+consent                A        A        B        B        leave>A  B        B        B        B
+minority+secured                A        A        other    other    other    other    consent  consent  fenced
+minority+secured+consent        A        A        B        B        B        B        B        B        B
+killed                          A        A        other    other    other    other    consent  consent  consent
+killed+consent                  A        A        running  running  running  running  running  running  running
+killed+secured                  A        A        other    other    other    other    consent  consent  consent
+killed+secured+consent          A        A        running  running  running  running  running  running  running
+stopped                         A        A        other    other    leave>A  other    consent  consent  consent
+stopped+consent                 A        A        B        B        leave>A  B        B        B        B
+stopped+secured                 A        A        other    other    other    other    consent  consent  consent
+stopped+secured+consent         A        A        B        B        B        B        B        B        B
+silent                          A        A        other    other    other    other    consent  consent  consent
+silent+consent                  A        A        B        B        B        B        B        B        B
+silent+secured                  A        A        other    other    other    other    consent  consent  consent
+silent+secured+consent          A        A        B        B        B        B        B        B        B
+silent+starting                 A        A        other    other    other    other    consent  consent  consent
+silent+starting+consent         A        A        early    early    early    early    early    early    early
+silent+starting+secured         A        A        other    other    other    other    consent  consent  consent
+silent+starting+secured+consent A        A        early    early    early    early    early    early    early
+unusedA                         A        A        other    other    leave>A  other    consent  consent  fenced
+unusedA+consent                 A        A        running  running  leave>A  running  running  running  running
+unusedA+secured                 A        A        other    other    other    other    consent  consent  fenced
+unusedA+secured+consent         A        A        running  running  running  running  running  running  running
+rival                           A        leave>B  other    other    leave>A  other    consent  consent  fenced
+rival+consent                   A        leave>B  B        B        leave>A  B        B        B        B
+rival+secured                   A        leave>B  other    other    other    other    consent  consent  fenced
+rival+secured+consent           A        leave>B  B        B        B        B        B        B        B
+replacedB                       A        A        replaced replaced replaced leave>A  replaced replaced replaced
+replacedB+consent               A        A        B        B        B        leave>A  B        B        B
+replacedB+secured               A        A        replaced replaced replaced leave>A  replaced replaced replaced
+replacedB+secured+consent       A        A        B        B        B        leave>A  B        B        B
+servesB                         other    other    B        B        B        B        B        B        fenced
+servesB+consent                 A        A        B        B        B        B        B        B        B
+servesB+secured                 other    other    B        B        B        B        B        B        fenced
+servesB+secured+consent         A        A        B        B        B        B        B        B        B
+lost+secured                    consent  consent  consent  consent  consent  consent  check    consent  fenced
+lost+secured+consent            A        A        B        B        B        B        B        B        B
 """
 
 
@@ -143,7 +142,8 @@ def test_the_registry_switches_as_the_table_says(row, capsys):
 
 def test_a_recovered_copy_does_not_replace_the_cluster_while_its_original_is_listed():
     service = registry_in("silent")
-    service.register(1, "A", holds=USED, id=ID)
+    service.register(1, "A", holds=USED | {"voters": 1}, id=ID)
+    service.ask("invite", cluster_of=ID)
     with pytest.raises(WrongCluster, match="were running within"):
         service.register(9, id=ID, **NODES["restored"])
     assert service.register(1, id=ID, **NODES["restored"])["cluster"] == "B"  # it was recovered in place

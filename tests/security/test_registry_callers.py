@@ -195,8 +195,8 @@ def test_an_unused_cluster_gives_way_only_to_a_secured_one_that_shows_a_certific
 def test_a_new_registry_refuses_a_restored_node_whose_old_cluster_may_still_work(file, fenced):
     secured = Secured(file)
     holds = {"members": 1, "restored": True, "fenced": fenced}
-    assert secured.register(A, holds=holds, former="old")["error"] == "wrong_cluster"
-    assert secured.register(A, holds={**holds, "fenced": False}, former="old")["ok"]
+    assert secured.register(A, holds=holds)["error"] == "wrong_cluster"
+    assert secured.register(A, holds={**holds, "fenced": False})["ok"]
 
 
 def test_consent_does_not_replace_a_cluster_whose_majority_is_running(secured):
@@ -215,14 +215,14 @@ def test_an_open_registry_needs_consent_to_replace_a_running_minority(file):
     now_s = 100.0
     fields = {"op": "register", "name": "n", "holds": {"members": 3, "voters": 3}}
     registry.request({**fields, "id": A, "address": "a:1", "cluster": "ours"}, mock.Mock(connection=PLAIN))
-    with pytest.raises(DdbError, match="To switch now"):
-        restored = {**fields, "id": C, "address": "c:1", "cluster": "other", "former": "ours"}
+    with pytest.raises(DdbError, match="To switch it to"):
+        restored = {**fields, "id": C, "address": "c:1", "cluster": "other", "holds": {"restored": True}}
         registry.request(restored, mock.Mock(connection=PLAIN))
 
 
 def test_another_cluster_takes_over_only_with_the_operators_recent_consent_for_that_node(secured):
     def takes_over(id):
-        return "ok" in secured.register(id, cluster="other", former="ours")
+        return "ok" in secured.register(id, cluster="other", holds={"restored": True})
 
     secured.wait(5), secured.wait(100)  # the members have expired, and were forgotten
     assert not takes_over(C)
@@ -232,7 +232,7 @@ def test_another_cluster_takes_over_only_with_the_operators_recent_consent_for_t
     assert not takes_over(C)
     assert secured.ask(LOCAL, "invite", cluster_of=C)["ok"]
     assert takes_over(C) and secured.registry.cluster == "other"
-    assert "ok" not in secured.register(C, cluster="third", former="other"), "the consent is used up"
+    assert "ok" not in secured.register(C, cluster="third"), "the consent is used up"
     assert secured.register(GONE, cluster="other")["error"] == "forbidden"
 
 
