@@ -15,7 +15,6 @@ import tempfile
 from pathlib import Path
 
 from ddb.errors import DdbError
-from ddb.protocol.host_port import format_address
 from ddb.security.certificates import Key
 from ddb.security.joining import _parts
 from ddb.tools.admin.recovery import Recovery, restore
@@ -24,13 +23,13 @@ from ddb.tools.sim.disk import SimDisk
 from ddb.tools.sim.invariants import Violation
 from tests.cluster.operators.healing import expect_healing
 from tests.cluster.operators.lan import REGISTRY, Lan, NodeProcess, RegistryProcess, simulated
+from tests.cluster.operators.relocation import relocate
 from tests.cluster.operators.site import RUNBOOKS, STAYS_OUT, SURVIVES, Site
 
 EXCLUDED = {
     "majority": "Copies of a majority of the voters run where they can't reach the originals",
-    "rollback": "A member's data is rolled back while another member is down or cut off",
+    "rollback": "A member gets a disk snapshot or an older backup while another member is down or cut off",
     "blind": "A restored node at a member's address can't reach the working cluster before it stops looking",
-    "runbook": "A restored node runs while an open registry can't hear from the running members",
     "first": "Another cluster reaches an empty registry before any member does",
     "foreign": "A node of an unrelated cluster runs at a member's address",
     "revived": "An older copy of the registry runs where the current members can't reach it",
@@ -70,7 +69,6 @@ class Operator:
         self.backup, self.backed_up = self.back_up()
         self.has_seen_cluster = {}  # by restored node: for how long it could reach the working cluster
         self.unheard = set()  # the empty registries that another cluster may reach first
-        self.heard_at = 0.0  # when the registry last listed a member
         self.stopped = set()  # by a fault
         self.dead = []  # the members whose hosts stay down until the operator repairs or replaces them
         self.vacated = set()  # by members that moved while they were down, and so could not tell the registry
@@ -85,6 +83,8 @@ class Operator:
         for seed in [self.rng.getrandbits(64) for _ in range(self.rng.choice([1, 1, 2]))]:
             self.rng.seed(seed)
             self.incident()
+        if self.rng.random() < 0.3:
+            self.do(self.relocate_data)
         if self.rng.random() < 0.15:
             self.do(self.rng.choice([self.restore_runbook, self.recover_runbook]))
         return self.needs
@@ -237,15 +237,6 @@ class Operator:
                 sees = self.must_look(stray) and stray.program.identity.address in addresses
                 sees = sees and are_up and not self.lan.sides
                 self.has_seen_cluster[stray] = seen_s + 0.5 if sees else 0.0
-        listed = site.registry.service.nodes.values() if site.registry.program else ()
-        # The registry doesn't wait for a member whose address another node has taken.
-        ours = {format_address(*member.address) for member in site.members}
-        is_misled = self.lan.sides and any(node.address in ours for node in listed)
-        if any(node.cluster == site.cluster and node.holds.members for node in listed):
-            self.heard_at = self.lan.clock.now
-        elif self.lan.clock.now - self.heard_at > 50 or (is_misled and site.registry.cluster == site.cluster):
-            for stray in self.has_seen_cluster:  # EXCLUDED["runbook"]
-                stray.disable()
         self.lan.clock.after(0.5, None, self._watch)
 
     def _watch_changes(self, before=None):
@@ -299,7 +290,7 @@ class Operator:
 
     def copy(self, member, where, keeps_options):
         options = {"advertise": f"{member.ip}:{member.port}"} if keeps_options and member.listens == "advertise" else {}
-        self.stray("copy", member, where, **options).copy_from(member).enable()
+        self.stray("copy", member, where, **options).copy_from(member, len(self.lan.hosts) % 2).enable()
 
     def copy_node(self):
         member = self.rng.choice(self.victims)
@@ -316,7 +307,8 @@ class Operator:
 
     def roll_back(self):
         member = self.victims[0]
-        snapshot = NodeProcess(self.lan, "snapshot", member.ip, member.listens, member.port).copy_from(member)
+        snapshot = NodeProcess(self.lan, "snapshot", member.ip, member.listens, member.port)
+        snapshot.copy_from(member, len(self.lan.hosts) % 2)
         if self.rng.random() < 0.5:
             member.disable()
             member.enable()
@@ -432,6 +424,10 @@ class Operator:
         self.lan.partition(sides)
         for member in running:
             member.enable()
+
+    def relocate_data(self):
+        if need := relocate(self.site, self.rng):
+            self.needs.append(need)
 
     def add_node(self):
         site = self.site
@@ -590,8 +586,7 @@ class Operator:
         others = site.members[1:3]
         site.members = [first]
         self.lan.wait(lambda: site.leader, 10)
-        if site.is_secured:
-            site.registry.service.security.invite({"cluster_of": first.raft.id})
+        site.registry.service.security.invite({"cluster_of": first.raft.id})
         site.members += [site.new_node(member.ip, port=member.port).enable() for member in others]
         site.expect_recovery(RUNBOOKS)
         site.expect_keys(keys, RUNBOOKS)
