@@ -163,8 +163,9 @@ class SnapshotTransfer:
         leader = self._raft.leader
         if file is not None and not file.is_complete and leader not in (None, file.chunk.src):
             self._stop_receiving()  # a former leader sends no more
-        is_receiving = self._incoming is not None and not self.lacks_space  # the leader gives up on a full disk
-        needs_one = self._state.corrupt and not is_receiving and leader != self._raft.id
+        # The leader may give a transfer up without saying so, so a partial file is no reason to stop asking.
+        has_one = self._incoming is not None and self._incoming.is_complete
+        needs_one = self._state.corrupt and not has_one and leader != self._raft.id
         if needs_one and leader is not None and now >= self._request_at and self._raft.term_is_durable:
             self._request_at = now + REQUEST_EVERY_S
             self._state.send(SnapshotRequest(self._raft.id, leader, self._raft.term))
@@ -287,6 +288,7 @@ class SnapshotTransfer:
             return
         if self._now < self._receive_at:
             return
+        self._request_at = self._now + REQUEST_EVERY_S
         # A newer snapshot must wait for space, too, unless it is so small that it fits in place of this part.
         if file is not None and file.unwritten is not None and m.size > file.written:
             self._write(file, *file.unwritten)

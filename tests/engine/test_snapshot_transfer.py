@@ -387,6 +387,15 @@ def test_a_corrupt_member_with_a_full_disk_keeps_requesting_a_snapshot(receiver:
     assert [type(call.args[0]) for call in receiver.replica.state.send.call_args_list] == [SnapshotRequest]
 
 
+def test_a_corrupt_member_asks_again_if_the_chunks_stop_coming(receiver: Receiver) -> None:
+    receiver.replica.raft.leader, receiver.replica.state.corrupt = "id1", True
+    receiver.offer(*leaders_copy(), 0)
+    for now, requests in ((1.0, []), (3.0, [SnapshotRequest])):
+        receiver.replica.state.send.reset_mock()
+        receiver.snapshots.tick(now)
+        assert [type(call.args[0]) for call in receiver.replica.state.send.call_args_list] == requests
+
+
 def test_a_partial_snapshot_from_a_former_leader_is_dropped_and_requested_from_the_new_leader(
     receiver: Receiver,
 ) -> None:
@@ -884,7 +893,9 @@ def test_only_a_corrupt_follower_asks_for_a_snapshot_and_only_at_intervals(recei
 
 
 def test_a_corrupt_member_stops_asking_while_a_snapshot_arrives(receiver, whole):
-    receiver.replica.raft.leader, receiver.replica.state.corrupt = "id1", True
-    receiver.hear(part(whole, 0, 100))
     receiver.snapshots.tick(100.0)
-    receiver.replica.state.send.assert_not_called()
+    receiver.replica.raft.leader, receiver.replica.state.corrupt = "id1", True
+    for step in range(1, 5):
+        receiver.hear(part(whole, 100 * step - 100, 100 * step))
+        receiver.snapshots.tick(100.0 + step * REQUEST_EVERY_S / 2)
+        receiver.replica.state.send.assert_not_called()
