@@ -12,6 +12,8 @@ Invariants:
   that is too large for one transaction arrives in parts, and a key with a `ttl` may expire in the target first.
 - If another mirror of the same keys writes the position, this one stops.
 - If the source's history no longer has the changes that are needed, everything is copied again.
+- Without --restart, the copy never follows another cluster, or one that went back in time. A source that has lost its
+  data would otherwise erase the copy.
 """
 
 from __future__ import annotations
@@ -63,6 +65,16 @@ class Overtaken(DdbError):
         super().__init__("Another mirror of the same keys has taken over, so this one is stopping.")
 
 
+class NewSource(DdbError):
+    """The source is not the one that the copy was made from, so the mirror must stop."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(
+            f"{why} The mirror is stopping, because the copy may be all that is left of the old data. To replace the "
+            "copy with the source's current keys, run the mirror once with --restart."
+        )
+
+
 @dataclass(frozen=True, slots=True)
 class Position:
     """How far a mirror has got. If `after` is set, the initial copy began at the source's revision `rev`, and has
@@ -78,7 +90,7 @@ class Position:
     Argument("--target-credentials FILE", "credentials for the target, if it is secured", default=""),
     Argument("--into TEXT", "prepend TEXT to every copied key", utf8, ""),
     Argument("--once", "exit once the copy is up to date, instead of following changes"),
-    Argument("--restart", "copy everything again instead of resuming"),
+    Argument("--restart", "copy everything again, even from a new source cluster"),
     Argument("--force", "start even if that replaces or deletes existing keys in the target"),
     QUIET,
     examples=("ddb mirror 10.0.1.1:8050", "ddb mirror 10.0.1.1:8050 user/ --into eu/ --once"),
@@ -96,6 +108,9 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
 
     If interrupted, run the same command again to resume. Progress is stored in the target under ddb.mirror/, so you can
     resume from any machine. Starting a second mirror of the same keys stops the first.
+
+    If the source is replaced by another cluster, such as an empty or a restored one, the mirror stops and leaves the
+    copy as it is. To follow the new source, run it once with --restart.
     """
     with (
         connect(
@@ -136,6 +151,7 @@ class Mirror:
         self._changes = 0
         self._began = False
         self._saved_at = time.monotonic()
+        calls.wait_for_leader(source)  # until then, a new node may not know its cluster
         ours = str(source.status().get("cluster"))
         try:
             theirs = str(target.status().get("cluster"))
@@ -153,11 +169,17 @@ class Mirror:
         self._run_id = secrets.token_hex(8)
         self._rev = 0  # the revision of the position's key in the target, as last read or written
         self._last: dict[str, Any] = {}  # the fields of that stored position
+        # The keys of all positions for this place in the target, the latest first. Each belongs to another source.
+        self._positions = [
+            item.key
+            for item in sorted(target.scan_all(POSITIONS), key=lambda item: -item.rev)
+            if isinstance(item.value, dict) and f"{item.value.get('into')}{item.value.get('prefix')}" == into + prefix
+        ]
 
     def keys_in_the_way(self) -> int:
-        """Count the keys in the target that a new mirror would overwrite or delete. Returns 0 if this mirror has run
-        before, because the keys there are then its own copy."""
-        if self._target.get(self._key) is not None:
+        """Count the keys in the target that a new mirror would overwrite or delete. Returns 0 if a mirror has run
+        before, because the keys there are then its copy."""
+        if self._positions:
             return 0
         place = self._into + self._prefix
         position_keys = self._target.count(prefix=POSITIONS) if POSITIONS.startswith(place) else 0
@@ -169,12 +191,8 @@ class Mirror:
 
         Raises a DdbError if a cluster is unreachable at the start. After that, it waits and retries.
         """
-        while (position := self._read()) is not None:
-            with contextlib.suppress(Overtaken):  # an older mirror wrote between our read and our write, so try again
-                self._write([], position)  # take over: the older mirror's next write fails, and it stops
-                break
         require_upgraded(self._target)
-        position, known, pause_s = None if anew else position, True, 0.1
+        position, known, pause_s = self._take_over(anew), True, 0.1
         while True:
             try:
                 if not known:
@@ -204,6 +222,27 @@ class Mirror:
                 time.sleep(pause_s)
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)
                 known = False
+
+    def _take_over(self, anew: bool) -> Position | None:
+        """Write the position, so that an older mirror's next write fails, and it stops. Returns where to resume."""
+        others = [key for key in self._positions if key != self._key]
+        if not anew and others and others[0] == self._positions[0]:
+            raise NewSource("The copy in the target was made from another source.")
+        while True:
+            position = self._read()
+            with contextlib.suppress(Overtaken):  # an older mirror wrote between our read and our write, so try again
+                if anew and self._positions:
+                    self._step([{"op": "delete", "key": key} for key in others], {"rev": None})
+                    self._changes = 0
+                    return None
+                if position is not None:
+                    self._write([], position)
+                return position
+
+    def _expect_same_source(self) -> None:
+        """Raise NewSource if the client has moved to another cluster, which has taken over the source's addresses."""
+        if str(self._source.status().get("cluster")) != self._identity["source"]:
+            raise NewSource("Another cluster has replaced the source.")
 
     # ---------------------------------------------------------------- copy
 
@@ -268,12 +307,14 @@ class Mirror:
     def _catch_up(self, position: Position) -> Position:
         """Replay all of the source's changes after `position` in the target, and return the new position."""
         for page in history_pages(self._source, {"from": position.rev + 1, "prefix": self._prefix}):
+            if page["rev"] < position.rev:
+                raise NewSource(f"The source is back at revision {page['rev']}, but the copy has {position.rev}.")
             if not page["changes"] and page["rev"] == position.rev:
                 return position
             for ops, rev in self._revisions(page["changes"]):
                 position = Position(rev, None)
                 self._write(ops, position)
-            reached = position.rev if page["more"] else max(page["rev"], position.rev)
+            reached = position.rev if page["more"] else page["rev"]
             if time.monotonic() - self._saved_at > SAVED_EVERY_S:
                 self._write([], Position(reached, None))
             position = Position(reached, None)
@@ -342,6 +383,7 @@ class Mirror:
     def _step(self, ops: list[Op], fields: dict[str, Any]) -> None:
         """Run one transaction that applies `ops` and updates these `fields` of the stored position. It succeeds only if
         the position is unchanged since this mirror last read or wrote it."""
+        self._expect_same_source()
         mark = secrets.token_hex(8)
         value = {**self._identity, **self._last, **fields, "by": self._run_id, "mark": mark}
         then = [*ops, {"op": "put", "key": self._key, "value": value}]

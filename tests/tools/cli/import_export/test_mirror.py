@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import signal
 import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,6 +21,7 @@ from ddb.errors import NoLeader
 from ddb.tools.cli.import_export import mirror
 from ddb.tools.cli.import_export.export_data import Exporter
 from ddb.tools.cli.import_export.mirror import POSITIONS, Mirror, Overtaken
+from tests.support.alone import node_alone
 from tests.support.harness import Cluster, wait
 from tests.support.processes import DDB, Forked, ddb
 
@@ -342,3 +345,39 @@ def test_a_new_mirror_supersedes_the_old_one_even_before_copying_a_change(source
     source.put("a", 2)
     with pytest.raises(Overtaken):
         old._catch_up(before)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("new_keys", [0, 30])
+def test_a_new_source_stops_the_mirror_until_it_is_restarted(target: Client, tmp_path: Path, new_keys: int) -> None:
+    with node_alone(tmp_path) as node:
+        assert node.ask(op="put", key="precious", value=1)["ok"]
+        command = ("mirror", target.servers[0], "--force")
+        with Forked([*DDB, "--server", node.address, *command], stderr=subprocess.PIPE) as process:
+            try:
+                wait(lambda: rows(target) == {"precious": 1})
+                process.send_signal(signal.SIGSTOP)
+                node.wipe()
+                node.start()
+                for number in range(new_keys):
+                    wait(lambda number=number: node.ask(op="put", key=f"k{number}", value=number)["ok"])
+                process.send_signal(signal.SIGCONT)
+                _, said = process.communicate(timeout=90)
+            finally:
+                process.kill()
+        assert process.returncode == 1 and b"--restart" in said
+        assert ddb(node.address, *command).returncode == 1
+        assert rows(target) == {"precious": 1}
+        for words in (["--restart"], []):
+            assert ddb(node.address, "mirror", target.servers[0], "--once", *words).returncode == 0
+            assert rows(target) == {f"k{number}": number for number in range(new_keys)}
+        assert target.count(POSITIONS) == 1
+
+
+def test_a_source_that_went_back_in_time_stops_the_mirror(source: Client, target: Client) -> None:
+    mirrored(source, target)
+    (position,) = target.scan(POSITIONS)
+    target.put(position.key, position.value | {"rev": position.value["rev"] + 1000})
+    with pytest.raises(mirror.NewSource, match="is back at revision"):
+        mirrored(source, target)
+    mirrored(source, target, anew=True)
