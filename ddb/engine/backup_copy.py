@@ -1,7 +1,6 @@
 """The copy of the snapshot that `ddb backup` reads from this node, one piece after another.
 
-The client chooses a number for the copy. The number is stored as SQLite's `user_version`, in the first 100 bytes of the
-file. So an interrupted client can read it from its partial download, and resume.
+The client chooses a number for the copy, so that it never gets pieces of two different copies.
 
 Invariants:
 - The copy has every write that was acknowledged before it was asked for, also if this node lagged then.
@@ -143,7 +142,7 @@ class BackupCopy:
 
     def _make(self, _: bytes) -> None:
         def make() -> Copy:
-            copy = sqlite_snapshot.copy(self._disk, self._store.path, self._path, self._number, compacts=True)
+            copy = sqlite_snapshot.copy(self._disk, self._store.path, self._path, compacts=True)
             sqlite_snapshot.verify(self._disk, self._path, self._store.pause_or_cancel)
             return copy
 

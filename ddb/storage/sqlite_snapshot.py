@@ -475,9 +475,8 @@ def page_damage(connection: sqlite3.Connection, path: Path, table: str = "") -> 
 # ------------------------------------------------------------------ copies
 
 
-def copy(disk: Disk, source: Path, path: Path, number: int = 0, *, compacts: bool = False) -> Copy:
-    """Make `path` a consistent copy of the database `source`, while that one is in use; for a worker thread. `number`
-    is stored in the copy's header, as SQLite's `user_version`.
+def copy(disk: Disk, source: Path, path: Path, *, compacts: bool = False) -> Copy:
+    """Make `path` a consistent copy of the database `source`, while that one is in use; for a worker thread.
 
     The copy has the state that was committed last. It is one file, and closed. SQLite leaves the bytes of deleted rows
     in the file. With `compacts`, the copy has none of them, and is fsynced. Raises ReadOnly, CorruptStore or OSError,
@@ -501,7 +500,6 @@ def copy(disk: Disk, source: Path, path: Path, number: int = 0, *, compacts: boo
                 writer.execute("PRAGMA journal_mode=DELETE")
                 if compacts and not is_filled:
                     writer.execute("VACUUM")  # this needs as much space again, in the directory for temporary files
-                writer.execute(f"PRAGMA user_version={number}")
                 meta = read_meta(writer, path)
         if compacts:
             disk.fdatasync(handle)

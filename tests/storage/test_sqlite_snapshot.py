@@ -229,14 +229,12 @@ def test_verify_pauses_periodically_and_ignores_concurrent_checkpoints(store, mo
 # ------------------------------------------------------------------ copies
 
 
-def test_a_copy_overwrites_an_earlier_copy_and_stores_its_number_in_user_version(store, tmp_path):
+def test_a_copy_overwrites_an_earlier_copy(store, tmp_path):
     (tmp_path / "copy.db").write_bytes(b"half a copy")
-    copied = sqlite_snapshot.copy(store.disk, store.path, tmp_path / "copy.db", number=7)
+    copied = sqlite_snapshot.copy(store.disk, store.path, tmp_path / "copy.db")
     content = copied.path.read_bytes()
     assert (copied.meta, copied.size_bytes) == (store.meta, len(content))
     assert copied.sha256 == hashlib.sha256(content).hexdigest()
-    with closing(sqlite3.connect(copied.path)) as connection:
-        assert connection.execute("PRAGMA user_version").fetchone() == (7,)
 
 
 def test_a_copy_must_leave_space_for_the_log(store, tmp_path):

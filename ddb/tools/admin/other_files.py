@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
+import shlex
+from pathlib import Path
 from typing import Final
 
+from ddb.errors import StartupError
 from ddb.util import text
 
 BEGINNING_BYTES: Final = 4096  # the first page of an SQLite file, which lists its tables
@@ -21,6 +24,20 @@ _TEXT: Final = {
     r".*-----BEGIN ": "It holds credentials or a certificate. Pass a credentials file with --credentials.",
     r"[^\0]*\Z": "It is text. `ddb import` can load JSON, CSV, TOML and .env files into a running cluster.",
 }
+
+
+def refuse_partial_data(file: Path) -> None:
+    """Raise StartupError if `file` is a node's own snapshot, and the newer part of that node's data lies beside it."""
+    path = file.resolve()
+    if path.name == "state.db" and any(path.parent.glob("log/*.log")):
+        raise StartupError(
+            f"{path} is not a backup, but a node's snapshot, which lacks the newer writes in {path.parent / 'log'}. "
+            "Start a node on that directory and run `ddb backup`, or use `ddb recover` if its majority is lost. If the "
+            "log is beyond repair, copy the files state.db* to another directory, and use that copy."
+        )
+    if (newer := Path(f"{path}-wal")).exists() and newer.stat().st_size:
+        merge = shlex.join(["python3", "-m", "sqlite3", str(path), "PRAGMA wal_checkpoint(TRUNCATE)"])
+        raise StartupError(f"The newest part of this database is in {newer}. To merge the two files, run: {merge}")
 
 
 def is_truncated(beginning: bytes, size: int) -> bool:

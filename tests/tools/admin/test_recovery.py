@@ -16,7 +16,7 @@ import pytest
 from ddb import strict_json
 from ddb.config import CheckpointPolicy
 from ddb.engine import backup_copy
-from ddb.errors import Compacted, DdbError, StartupError
+from ddb.errors import DdbError, StartupError
 from ddb.storage import sqlite_snapshot
 from ddb.storage.data_directory import DataDirectory
 from ddb.tools.admin.recovery import Recovery, restore
@@ -122,54 +122,48 @@ def test_a_backup_under_load_restores_to_the_state_of_its_revision(busy: Simulat
 
 
 class OneNode:
-    """A client of a node that has copies of one backup."""
+    """A client of a node whose copies all have this `content`."""
 
     servers = ("n1",)
 
     def __init__(self, content: bytes) -> None:
         self.content = content
-        self.copies: dict[int, bytes] = {}
-        self.offsets: list[int] = []
 
     def call(self, request: dict[str, Any], at: str | None = None, timeout_s: float = 5.0) -> dict[str, Any]:
-        if request["op"] != "backup":
-            return {"ok": True}
-        number, offset = request["copy"], request.get("offset", 0)
-        self.offsets.append(offset)
-        if offset and number not in self.copies:
-            raise Compacted(backup_copy.GONE)
-        copy = (
-            self.content[: backups.COPY_NUMBER_OFFSET]
-            + number.to_bytes(4, "big")
-            + self.content[backups.COPY_NUMBER_OFFSET + 4 :]
-        )
-        self.copies[number] = copy
+        offset, copy = request.get("offset", 0), self.content
         data = base64.b64encode(copy[offset : offset + 10_000]).decode()
         return {"ok": True, "rev": 1, "size": len(copy), "sha256": hashlib.sha256(copy).hexdigest(), "data": data}
 
 
 @pytest.mark.slow
-def test_a_killed_backup_leaves_the_old_or_new_file_and_can_be_resumed(busy: Simulated) -> None:
+def test_a_killed_backup_leaves_the_old_or_new_file_and_can_be_run_again(busy: Simulated) -> None:
     disk, made = saved(busy)
     node = OneNode(disk.content(FILE))
     assert made["size"] > 30_000
-    before, old, resumed = SimDisk(), b"of yesterday", 0
+    before, old = SimDisk(), b"of yesterday"
     before.put(FILE, old)
 
     def back_up_to(disk: SimDisk) -> None:
-        node.offsets.clear()
         assert back_up(node, FILE, 5.0, lambda line: None, disk)["rev"] == made["rev"]  # type: ignore[arg-type]
 
     for disk in killed_at_every_step(before, back_up_to):
-        if disk.content(FILE) == old:
-            back_up_to(disk)
-            resumed += node.offsets[0] > 0
-        elif disk.exists(Path(f"{FILE}.part.lock")):  # it was killed at its last step, and the next backup cleans up
-            assert sqlite_snapshot.verify(disk, FILE).applied == made["rev"]
-            back_up_to(disk)
-        assert disk.list(FILE.parent) == [FILE.name]
-        assert sqlite_snapshot.verify(disk, FILE).applied == made["rev"]
-    assert resumed
+        assert disk.content(FILE) in (old, node.content)
+        back_up_to(disk)
+        assert disk.list(FILE.parent) == [FILE.name] and disk.content(FILE) == node.content
+
+
+def test_a_backup_after_an_interrupted_one_has_the_writes_since() -> None:
+    sim = Simulated(1)
+    sim.settle()
+    disk = SimDisk()
+    disk.crash_at = 7
+    with pytest.raises(Crash):
+        saved(sim, disk)
+    disk.restart(random.Random(1))
+    assert len(disk.content(Path(f"{FILE}.part"))) > 10_000
+    rev = sim.put("n1")["rev"]
+    sim.run(backup_copy.IN_USE_S - 0.5)  # the node still keeps the first copy
+    assert saved(sim, disk)[1]["rev"] >= rev
 
 
 @pytest.mark.slow

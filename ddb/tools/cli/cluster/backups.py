@@ -3,10 +3,8 @@
 A backup is a copy of the SQLite snapshot that a node keeps anyway (engine/backup_copy.py).
 
 Invariants:
-- FILE appears only when it is complete, verified and on disk. Until then the data is in FILE.part, and running the same
-  command again resumes from there.
-- All pieces of FILE come from the same copy of a node's snapshot. Each copy has a number, which is stored in its SQLite
-  header, so FILE.part tells from which copy to resume.
+- FILE appears only when it is complete, verified and on disk. Until then the data is in FILE.part.
+- All pieces of FILE come from the same copy of a node's snapshot, which was made after this command began.
 - A stream gets nothing until the whole backup is verified, and then nothing but the backup.
 """
 
@@ -31,6 +29,7 @@ from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, remove_if_there, write_all
+from ddb.tools.admin.other_files import refuse_partial_data
 from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import ERROR, OK, UsageError, agrees, complain, new_file, say, say_json
@@ -43,9 +42,6 @@ ANSWER_S: Final = 5.0
 PAUSE_S: Final = 0.1
 KEEPALIVE_S: Final = 60.0  # a node forgets a backup that nobody has asked about for ten minutes
 CHUNK_BYTES: Final = 1 << 16
-# The byte offset of `user_version` in an SQLite file. The node stores the number of its snapshot copy in these four
-# bytes, so a partial download tells which copy to resume.
-COPY_NUMBER_OFFSET: Final = 60
 
 
 @command(
@@ -61,12 +57,11 @@ COPY_NUMBER_OFFSET: Final = 60
 def backup(client: Client, args: argparse.Namespace) -> int:
     """Back up a running cluster to a file.
 
-    The backup contains every write that was acknowledged before the command started. If interrupted, run the same
-    command again to resume; the backup then holds the data as of the first attempt. It is taken from the first node
-    that responds.
+    The backup contains every write that was acknowledged before the command started. It is taken from the first
+    node that responds.
 
-    A backup to standard output, a pipe or a device is first downloaded to $TMPDIR and verified there. It can't resume,
-    and its summary goes to standard error, even with --json.
+    A backup to standard output, a pipe or a device is first downloaded to $TMPDIR and verified there. Its
+    summary goes to standard error, even with --json.
 
     Use `ddb restore` to create a cluster from the file, `ddb import FILE --prefix PREFIX` to restore selected
     keys, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
@@ -89,14 +84,7 @@ def backup(client: Client, args: argparse.Namespace) -> int:
 def _to_stream(client: Client, out: BinaryIO, patience_s: float) -> dict[str, Any]:
     """Like `back_up`, but write to `out`. The backup passes through a temporary file, where SQLite can verify it."""
     with Interrupts(), tempfile.TemporaryDirectory(prefix="ddb-backup-") as folder, Progress(sys.stderr) as progress:
-        deadline = time.monotonic() + patience_s
-        while True:
-            try:
-                return back_up(client, Path(folder, "backup.db"), patience_s, progress.show, out=out)
-            except Overloaded:  # after a failed attempt, the node waits a few seconds for that one to resume
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(PAUSE_S)
+        return back_up(client, Path(folder, "backup.db"), patience_s, progress.show, out=out)
 
 
 def _send(path: Path, out: BinaryIO, keepalive: Callable[[], object]) -> None:
@@ -140,19 +128,10 @@ def back_up(
     part = target.with_name(f"{target.name}.part")
     with _open_exclusively(disk, part) as handle:
         disk.make_private(part)  # the backup has all data of the cluster, so other users must not read it
-        number, offset = int.from_bytes(disk.pread(handle, 4, COPY_NUMBER_OFFSET), "big"), disk.size(handle)
-        for _ in range(2):
-            node, request, reply = _fetch(client, disk, handle, number, offset, patience_s, show)
-            disk.fdatasync(handle)
-            if offset and request["copy"] == number:
-                complain(f"Resuming an earlier backup; newer writes won't be included. To start over, delete {part}.")
-            show("verifying")
-            if sqlite_snapshot.size_and_hash(disk, part) == (reply["size"], reply["sha256"]):
-                break
-            # The checksum is wrong. A power cut may have damaged the part that an earlier run wrote, so download the
-            # same snapshot copy once more, from the first byte.
-            number, offset = request["copy"], 0
-        else:
+        node, request, reply = _fetch(client, disk, handle, patience_s, show)
+        disk.fdatasync(handle)
+        show("verifying")
+        if sqlite_snapshot.size_and_hash(disk, part) != (reply["size"], reply["sha256"]):
             raise CorruptStore(f"{part} does not match what {node} sent. Check this disk and try again.")
         meta = sqlite_snapshot.verify(disk, part)
         disk.rename(part, target)
@@ -176,7 +155,7 @@ def back_up(
 
 @contextlib.contextmanager
 def _open_exclusively(disk: Disk, part: Path) -> Iterator[int]:
-    """Open `part`, and keep other backups away from it. If it is empty in the end, remove it."""
+    """Open `part`, and keep other backups away from it. Unless it is renamed, remove it in the end."""
     lock_path = Path(f"{part}.lock")  # not `part` itself, which SQLite opens: see Disk.lock
     in_use = UsageError(f"Another backup is writing to {part}.")
     with contextlib.ExitStack() as opened:
@@ -197,38 +176,43 @@ def _open_exclusively(disk: Disk, part: Path) -> Iterator[int]:
                 raise
             raise ReadOnly(f"The disk is full. Free some space for {part}, and run the same command again.") from error
         finally:
-            if not disk.size(handle):
-                disk.remove(part)
+            remove_if_there(disk, part)
+
+
+def _begin_copy(client: Client, patience_s: float, show: Show) -> tuple[str, dict[str, Any]]:
+    """Have a node make a new copy of its snapshot. Returns the node's address, and the request that names the copy."""
+    calls.wait_for_leader(client, patience_s)  # a call to one chosen node does not wait for it to start
+    request = {"op": "backup", "copy": random.randrange(1, 1 << 31)}
+    deadline = time.monotonic() + patience_s
+    while True:
+        try:
+            return calls.first_answer(client, {**request, "offset": 0}, ANSWER_S)[0], request
+        except Overloaded as error:  # a node keeps the copy of an interrupted backup for a few seconds
+            if time.monotonic() > deadline:
+                raise
+            show(f"waiting: {error.message}")
+            time.sleep(PAUSE_S)
 
 
 def _fetch(
-    client: Client, disk: Disk, handle: int, number: int, offset: int, patience_s: float, show: Show
+    client: Client, disk: Disk, handle: int, patience_s: float, show: Show
 ) -> tuple[str, dict[str, Any], dict[str, Any]]:
-    """Download the snapshot copy with this `number` into the file `handle`, from `offset` on. If `number` is 0, or no
-    node has that copy any more, start over with a new copy.
+    """Download a new copy of a node's snapshot into the file `handle`. If the node loses that copy, start over.
 
     Returns the address of the node, the request that names the copy, and the node's last reply.
     """
-    node = None
+    node, offset = None, 0
     while True:
-        if not number:
-            number, offset = random.randrange(1, 1 << 31), 0
+        if node is None:
             disk.truncate(handle, 0)
-        request = {"op": "backup", "copy": number}
+            node, request = _begin_copy(client, patience_s, show)
         try:
-            if node is None:
-                # A call to one chosen node does not wait for it to start. Only a new copy needs a leader.
-                if offset:
-                    client.call({"op": "ping"}, timeout_s=patience_s)
-                else:
-                    calls.wait_for_leader(client, patience_s)
-                node, _ = calls.first_answer(client, {**request, "offset": offset}, ANSWER_S)
             reply = insist(client, {**request, "offset": offset}, patience_s, show, at=node)
         except Compacted:
             if not offset:
                 raise
-            complain("Can't resume the backup: the node restarted or too much time has passed. Starting over.")
-            node, number = None, 0
+            complain(f"{node} has lost its copy of the data, for example in a restart. Starting over.")
+            node, offset = None, 0
             continue
         if reply["size"] is None:
             show(f"{node} is copying its data")
@@ -257,19 +241,22 @@ DATA_DIR: Final = Argument("--data-dir DIR", "the node's data directory", Path)
 def restore(_: None, args: argparse.Namespace) -> int:
     """Create a new cluster from a backup.
 
-    DIR must be empty. Start one node on it, then let the others join with empty data directories. The new cluster is
-    separate from the old one, whose members can't join it, and its revisions are higher than all earlier ones. In a
-    secured cluster, every node needs a new join code (`ddb invite`), including the first.
+    DIR must be empty. Start one node on it. If it has a registry, run the `ddb invite --cluster-of` command from its
+    log, and let the others join with empty data directories. The new cluster is separate from the old one, whose
+    members can't join it, and its revisions are higher than all earlier ones. In a secured cluster, every node needs a
+    new join code (`ddb invite`), including the first.
     """
     if streams.is_stream(args.file):
         directory = _directory(args)
         with streams.open_input(args.file) as stream:
             if stream.isatty():
                 raise UsageError("A backup can't be read from a terminal. Name a file, or pipe the backup in.")
+            refuse_partial_data(Path("/dev/stdin" if args.file == "-" else args.file))
             meta = recovery.restore(Path("<stdin>" if args.file == "-" else args.file), directory, stream=stream)
     elif Path(args.file).is_dir():
         raise UsageError(f"{args.file} is a directory, not a backup. For a node's data directory, use `ddb recover`.")
     else:
+        refuse_partial_data(Path(args.file))
         meta = recovery.restore(Path(args.file), _directory(args))
     if args.json:
         say_json({"ok": True, "rev": meta.applied, "keys": meta.count, "digest": f"{meta.digest:016x}"})
@@ -295,8 +282,8 @@ def recover(_: None, args: argparse.Namespace) -> int:
     """Create a new cluster from one node after losing the majority.
 
     Use this only if the loss is permanent: writes that never reached this node are lost. Stop all surviving nodes and
-    run this on the most up-to-date one (highest term, then highest revision). Then start that node normally, and the
-    others with empty data directories so that they join as new members.
+    run this on the most up-to-date one (highest term, then highest revision). Then start that node normally, and run
+    the `ddb invite --cluster-of` command from its log. Start the others with empty data directories.
     """
     with recovery.Recovery(_directory(args)) as found:
         written = datetime.fromtimestamp(found.at_ms / 1000, UTC).strftime(" The last write was made at %F %T UTC.")
@@ -305,12 +292,18 @@ def recover(_: None, args: argparse.Namespace) -> int:
         say(f"The voters were {voters}. Writes that never reached this node will be lost.")
         for other in found.others():
             last = other["log"]["last"]
-            say(f"{other['node']} at {other['address']} is still running, at revision {last}. Stop it first.")
+            running = f"{other['node']} at {other['address']} is still running, at revision {last}"
+            if (other["term"], last) > (found.term, found.last):
+                raise DdbError(
+                    f"{running} of term {other['term']}, so it may have writes that this node lacks. If the two are a "
+                    "majority, just start this node. Otherwise, stop that node, and run `ddb recover` there."
+                )
+            say(f"{running}. Stop it first.")
         if not args.yes and not agrees("Create a new cluster from this node's data?"):
             say("Nothing was changed.")
             return ERROR
         found.begin_cluster()
-    say("Done. Start this node as before, and the others with empty data directories.")
+    say("Done. Start this node as before, and follow its log. Then start the others with empty data directories.")
     return OK
 
 

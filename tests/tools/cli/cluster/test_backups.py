@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
+import sqlite3
 import struct
+import subprocess
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -40,6 +44,7 @@ def test_invalid_backup_restore_and_recover_commands_print_an_error_and_change_n
         monkeypatch.setenv("DDB_SERVER", node.address)
         assert main.main(["put", "buy", "milk"]) == main.main(["backup", "good.db"]) == 0
         node.kill()
+        Path("link.db").symlink_to("n1/state.db")
         good = Path("good.db").read_bytes()
         Path("damaged.db").write_bytes(good.replace(b"milk", b"silk"))
         for words, code, sentence in (
@@ -52,6 +57,8 @@ def test_invalid_backup_restore_and_recover_commands_print_an_error_and_change_n
             ("restore notes.txt --data-dir empty", 1, "notes.txt"),
             ("restore damaged.db --data-dir empty", 1, "damaged.db"),
             ("restore good.db --data-dir n1", 1, "n1 already holds a node's data; give an empty directory."),
+            ("restore n1/state.db --data-dir empty", 1, "lacks the newer writes in"),
+            ("restore link.db --data-dir empty", 1, "lacks the newer writes in"),
             ("recover --data-dir empty", 1, "empty holds no cluster data."),
             ("recover --data-dir nowhere", 1, "nowhere holds no cluster data."),
             ("recover --data-dir n1", 1, "The node in n1 is a majority by itself. Just start it."),
@@ -90,3 +97,33 @@ def test_a_second_backup_to_a_file_is_refused_until_the_first_has_ended(
         back_up(client, file, 30.0, lambda step: exit_codes.add(main.main(second)))
         assert exit_codes == {2} and "Another backup is writing" in capsys.readouterr().err
         assert main.main(second) == 0
+
+
+@pytest.mark.parametrize(("term", "last", "code"), [(2, 7, 0), (1, 9, 0), (2, 8, 1), (3, 6, 1)])
+def test_recover_refuses_beside_a_running_survivor_that_may_have_newer_data(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], term: int, last: int, code: int
+) -> None:
+    other = {"node": "n2", "address": "n2:1", "term": term, "log": {"last": last}}
+    found = MagicMock(last=7, term=2, at_ms=0, configuration=Configuration(""), others=lambda: [other])
+    found.__enter__.return_value = found
+    monkeypatch.setattr(recovery, "Recovery", lambda directory: found)
+    assert main.main(["recover", "--data-dir", "n1", "--yes"]) == code
+    assert found.begin_cluster.called == (not code) == ("may have writes" not in capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_a_rescued_snapshot_is_restored_once_it_includes_its_write_ahead_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("rescued").mkdir()
+    with node_alone(tmp_path) as node, closing(sqlite3.connect("n1/state.db", isolation_level=None)) as reader:
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM meta").fetchall()  # this keeps the checkpoint in the write-ahead log
+        assert node.ask(op="put", key="k", value=1)["ok"] and node.ask(op="snapshot")["ok"]
+        for name in ("state.db", "state.db-wal"):
+            shutil.copy(f"n1/{name}", "rescued")
+    command = ["restore", "rescued/state.db", "--data-dir", "new"]
+    assert main.main(command) == 1
+    subprocess.run(capsys.readouterr().err.partition("run: ")[2], shell=True, check=True)
+    assert main.main(command) == 0 and "Restored 1 key" in capsys.readouterr().out

@@ -119,7 +119,7 @@ def test_nothing_is_imported_from_a_damaged_backup_or_another_database(
         ("changed.db", "changed.db is damaged"),
         ("cut.db", "cut.db is damaged"),
         ("other.db", "other.db: This is not a backup. It is an SQLite database"),
-        (alone.nodes[0].directory / "state.db", "This database is in use"),
+        (alone.nodes[0].directory / "state.db", "is not a backup, but a node's snapshot"),
     ):
         code, _, err = run("import", file, "--prefix", "a")
         assert code and sentence in err, (file, err)

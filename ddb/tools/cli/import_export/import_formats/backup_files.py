@@ -23,7 +23,7 @@ from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import Disk, read_file
-from ddb.tools.admin.other_files import BEGINNING_BYTES, what_else
+from ddb.tools.admin.other_files import BEGINNING_BYTES, refuse_partial_data, what_else
 from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.import_formats.documents import Refused
 from ddb.tools.cli.keys.queue_items import is_delayed
@@ -43,8 +43,7 @@ class Backup:
         self._path = path
         self._disk = _ReadOnlyDisk()
         self._left_out: Counter[str] = Counter()
-        if (newer := Path(f"{path.resolve()}-wal")).exists():  # as beside the snapshot of a running node
-            raise Refused(f"This database is in use ({newer} exists). Run `ddb backup` and import that file instead.")
+        refuse_partial_data(path)
         try:
             self._meta = sqlite_snapshot.verify(self._disk, path)
         except CorruptStore:
