@@ -63,7 +63,8 @@ def test_its_interrupted_import_is_resumed(target: Client, tmp_path: Path) -> No
     assert old(target, "import", file).returncode == 1
     target.put('"\\', "newer")
     file.write_bytes(first + second)
-    assert b"Resuming after line 1." in new(target, "import", file).stderr
+    assert new(target, "import", file).returncode == 2
+    assert b"Resuming after line 1." in new(target, "import", file, "--resume").stderr
     assert rows(target) == {'"\\': "newer", "🌊": "🌊"}
 
 

@@ -817,7 +817,7 @@ def test_an_export_stays_consistent_during_concurrent_calls_and_snapshots(alone,
     exporter = export_data.Exporter(db, {}, HANG_S, lambda _: add_all(one, itertools.islice(numbers, 15)))
     with (tmp_path / "all.jsonl").open("wb") as file:
         exporter.to_stream(file)
-    assert exporter.is_consistent and exporter.sums.changes > CALLS_MIN
+    assert exporter.sums.changes > CALLS_MIN
     assert processes.ddb(alone.addresses, "import", file.name).returncode == 0
     lines = journal(db).read().lines
     assert len(lines) > CALLS_MIN and lines == list(range(len(lines)))

@@ -3,8 +3,8 @@
 Invariants:
 - Only one page of keys is in memory at a time.
 - FILE appears when it is complete and on disk. Until then it is FILE.part, from which the same command resumes.
-- The changes made during the export are appended, so that it is a consistent snapshot. If the nodes no longer have
-  those changes, both the file's last line and a message report that it is not consistent.
+- The changes made during the export are appended, so that it is a consistent snapshot. They are fetched after each
+  page, because the nodes' history is short. If some are gone even then, the export fails, and gets no last line.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import hashlib
 import importlib
 import os
 import sys
+import tempfile
 import time
 import zlib
 from collections.abc import Iterator
@@ -26,7 +27,7 @@ from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.client.requests import next_page
-from ddb.errors import BadRequest, Compacted, TooLarge
+from ddb.errors import BadRequest, Compacted, DdbError, TooLarge
 from ddb.protocol.commands import KEY_BYTES_MAX
 from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import END, QUIET, START, Argument, command, key_range, utf8
@@ -37,6 +38,7 @@ from ddb.util.plural import plural
 from ddb.util.terminal import escaped
 
 PAGE_ITEMS: Final = 2000
+CHUNK_BYTES: Final = 1 << 20
 VERSION: Final = 1
 LINE_BYTES_MAX: Final = 64 << 20
 MARK: Final = "ddb"  # lines with this field describe the export itself, and hold no key
@@ -78,7 +80,7 @@ def export(client: Client, args: argparse.Namespace) -> int:
     with stream as out, Progress(sys.stderr) as progress:
         work = Exporter(client, key_range(args), args.timeout, progress.show)
         summary = work.to_stream(out) if out else _to_file(work, new_file(args), args.restart)
-    if not args.quiet or not work.is_consistent:
+    if not args.quiet:
         complain(summary)
     _, dot, ending = Path(args.file).name.lower().rpartition(".")
     for suffixes, advice in MISLEADING_SUFFIXES.items():
@@ -139,7 +141,6 @@ class Exporter:
 
     def __init__(self, client: Client, keys: dict[str, str], patience_s: float, show: Show) -> None:
         self.sums = Sums()
-        self.is_consistent = True
         self._client = client
         self._range = keys
         self._patience_s = patience_s
@@ -153,28 +154,32 @@ class Exporter:
 
         Raises a DdbError if the cluster refuses a request or stays unreachable, and OSError if `out` can't be written.
         """
-        sums, rev, began_at, before = self.sums, self._from_rev, time.monotonic(), self.sums.keys
-        for page in self._pages():
-            rev = int(page["rev"])
-            if not self._from_rev:
-                self._from_rev = rev
-                about = {"version": VERSION, "cluster": self._cluster, "from": rev, "range": self._range}
-                self._write(out, [_line({MARK: "export", **about})], about_keys=False)
-            self._write(out, [_copied(item) for item in page["items"] if not is_held(item["key"])])
-            rate = (sums.keys - before) / max(time.monotonic() - began_at, 1e-9)
-            self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
-        is_consistent = self.is_consistent = self._changes(out, rev)
+        sums, began_at, before = self.sums, time.monotonic(), self.sums.keys
+        rev = self._from_rev
+        with tempfile.SpooledTemporaryFile(CHUNK_BYTES) as changes:
+            for page in self._pages():
+                if self._from_rev:
+                    changes.writelines(self._changes(rev, page["rev"]))
+                else:
+                    self._from_rev = page["rev"]
+                    about = {"version": VERSION, "cluster": self._cluster, "from": page["rev"], "range": self._range}
+                    self._write(out, [_line({MARK: "export", **about, "consistent": True})], about_keys=False)
+                rev = page["rev"]
+                self._write(out, [_copied(item) for item in page["items"] if not is_held(item["key"])])
+                rate = (sums.keys - before) / max(time.monotonic() - began_at, 1e-9)
+                self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
+            if changes.tell():
+                self._write(out, [_line({MARK: "changes", "to": rev})], about_keys=False)
+                sums.in_changes = True
+            changes.seek(0)
+            while lines := changes.readlines(CHUNK_BYTES):
+                self._write(out, lines)
         counted = {"keys": sums.keys, "changes": sums.changes, "crc32": sums.crc, "sha256": sums.pages.hexdigest()}
-        self._write(out, [_line({MARK: "end", "rev": rev, "consistent": is_consistent, **counted})], about_keys=False)
+        self._write(out, [_line({MARK: "end", "rev": rev, "consistent": True, **counted})], about_keys=False)
         summary = plural(sums.keys, "key")
         if sums.changes:
             summary += f" and {plural(sums.changes, 'concurrent change')}"
-        if is_consistent:
-            return f"{summary}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
-        return (
-            f"{summary}. The nodes no longer have all concurrent changes, so this is not a consistent snapshot: "
-            f"each key is as it was at some revision from {self._from_rev} to {rev}."
-        )
+        return f"{summary}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
 
     def _write(self, out: BinaryIO, lines: list[bytes], about_keys: bool = True) -> None:
         if out.isatty():  # escape first, so that the checksum fits what a program captures from the terminal
@@ -189,24 +194,23 @@ class Exporter:
             request = next_page(request, self._last_key)
         return calls.pages(lambda one: insist(self._client, one, self._patience_s, self._show), request)
 
-    def _changes(self, out: BinaryIO, to_rev: int) -> bool:
-        """Append the changes that were made while the pages were read, up to the revision `to_rev`. Returns False if
-        the nodes' history no longer reaches back that far."""
-        if to_rev == self._from_rev:
-            return True
-        fields = {"prefix": self._range.get("prefix", ""), "from": self._from_rev + 1, "to": to_rev}
+    def _changes(self, after: int, upto: int) -> Iterator[bytes]:
+        """The lines for the changes after the revision `after`, up to `upto`. Raises a DdbError if they are gone."""
+        if upto == after:
+            return
+        if upto < after:
+            raise DdbError(f"The export failed, because the cluster went back from revision {after} to {upto}.")
+        fields = {"prefix": self._range.get("prefix", ""), "from": after + 1, "to": upto}
         try:
             for page in history_pages(self._client, fields, timeout_s=self._patience_s):
-                changes = [change for change in page["changes"] if self._has(change["key"])]
-                if changes and not self.sums.in_changes:
-                    self._write(out, [_line({MARK: "changes", "to": to_rev})], about_keys=False)
-                    self.sums.in_changes = True
-                lines = [_copied(c) if "value" in c else deleted(c["key"]) for c in changes]
-                self._write(out, lines)
-                self._show(f"{plural(self.sums.keys, 'key')}, {plural(self.sums.changes, 'concurrent change')}")
-        except Compacted, BadRequest:  # a node without history answers BadRequest
-            return False
-        return True
+                for change in page["changes"]:
+                    if self._has(change["key"]):
+                        yield _copied(change) if "value" in change else deleted(change["key"])
+        except Compacted as error:
+            raise DdbError(
+                "The export failed, because the nodes no longer have the changes that were made while it ran, so it "
+                "can't be a consistent snapshot. Try again, write to a faster destination, or use `ddb backup`."
+            ) from error
 
     def _has(self, key: str) -> bool:
         """Whether a change of `key` belongs in the export. A history request can filter only by prefix, so --start and

@@ -6,7 +6,8 @@ delayed batch of the old run can't overwrite newer values.
 
 Invariants:
 - If a key appears on several lines, the last one wins.
-- FILE.import records the length and checksum of the input that is stored so far. The same command resumes from there.
+- FILE.import records the length and checksum of the input that is stored so far. The same command resumes from there,
+  but only if the history shows that nobody has touched those keys since. Otherwise the user must decide.
 - If a line is wrong, the error names it, and all lines before it are stored.
 - An import that has sent nothing leaves no FILE.import.
 """
@@ -26,13 +27,14 @@ from typing import Any, Final
 from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import ROOT, replaced_log
-from ddb.errors import BadRequest, DdbError, TooLarge
+from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
 from ddb.protocol.queue_keys import QUEUES
 from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say_verbatim
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
+from ddb.tools.cli.keys.changes import history_pages
 from ddb.tools.cli.keys.queue_items import copied_ttl, require_upgraded
 from ddb.tools.cli.keys.type_changes import TypeWarning
 from ddb.tools.cli.progress import Progress, Show, insist, weight
@@ -56,6 +58,8 @@ SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, sinc
     Argument("--dry-run", "show what would be stored without changing anything"),
     Argument("--state PATH", "save progress in this file (default: FILE.import)", Path),
     Argument("--restart", "start over instead of resuming"),
+    Argument("--resume", "resume even if keys that were already imported have changed since"),
+    Argument("--accept-inconsistent", "import an old export although it is not a consistent snapshot"),
     QUIET,
     examples=(
         "ddb import all.jsonl",
@@ -85,10 +89,13 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     With JSON lines, the import stops at the first invalid line and reports it; earlier lines remain imported. Any other
     file is validated in full before anything is stored.
 
-    If interrupted, run the same command again to resume. Progress is saved in FILE.import until the import completes.
-    An import from standard input can resume only with --state.
+    If interrupted, run the same command again to resume. If imported keys may have changed meanwhile, you must choose
+    --restart or --resume. Progress is saved in FILE.import until the import completes. An import from standard input
+    can resume only with --state.
     """
     _check_prefix(args)
+    if args.restart and args.resume:
+        raise UsageError("Specify --restart or --resume, not both.")
     with contextlib.ExitStack() as stack:
         stream = sys.stdin.buffer if args.file == "-" else stack.enter_context(open(args.file, "rb"))
         # A backup has every key of the cluster, so a forgotten --prefix would set them all back.
@@ -98,6 +105,7 @@ def import_(client: Client, args: argparse.Namespace) -> int:
                 "Select keys with --prefix PREFIX, or pass --all to import everything."
             )
         source = Source(stream, args.file, args.into, args.format, args.prefix or "")
+        source.accepts_inconsistent = args.accept_inconsistent
         summary = _show(source) if args.dry_run else _store(client, source, args)
     if not args.quiet:
         complain(f"{summary} The input was read as {source.description}.")
@@ -161,7 +169,7 @@ def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
         state = None
     with (
         Progress(sys.stderr) as progress,
-        Importer(client, source, state, args.timeout, progress.show, args.restart) as work,
+        Importer(client, source, state, args.timeout, progress.show, args.restart, args.resume) as work,
     ):
         try:
             work.run()
@@ -176,10 +184,18 @@ class Importer:
     """Stores the keys of `source` in batches, and saves its progress in the file `state`, if one is given.
 
     If the cluster does not answer, each batch is retried for `patience_s`. With `restart`, saved progress is ignored.
+    With `resume`, it is used even if the stored keys have changed since.
     """
 
     def __init__(
-        self, client: Client, source: Source, state: Path | None, patience_s: float, show: Show, restart: bool = False
+        self,
+        client: Client,
+        source: Source,
+        state: Path | None,
+        patience_s: float,
+        show: Show,
+        restart: bool = False,
+        resume: bool = False,
     ) -> None:
         self.written = 0
         self.began_at = time.monotonic()
@@ -191,20 +207,20 @@ class Importer:
         self._patience_s = patience_s
         self._show = show
         self._restart = restart
+        self._must_resume = resume
         cluster = str(client.status().get("cluster"))
         self._identity = {"cluster": cluster, "into": source.into, "format": source.form, "prefix": source.prefix}
         self._done = Place()
+        self._rev = 0  # the revision of the latest batch
         self._has_sent = False
         self._saved_at = 0.0
         self._session = self._number = 0
         self._session_used_at = float("-inf")
 
     def __enter__(self) -> Importer:
-        former = self._resume()
-        self._open_session()
         require_upgraded(self._client)
-        if former is not None:
-            self._call({"op": "session_close", "client": former})
+        self._resume()
+        self._open_session()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -283,6 +299,7 @@ class Importer:
         reply = self._call({**request, "client": self._session, "seq": self._number})
         if reply.get("succeeded", reply.get("applied")) is False:
             return False
+        self._rev = reply["rev"]
         self._type_warning.check(ops, reply["rev"])
         return True
 
@@ -295,28 +312,49 @@ class Importer:
     def _open_session(self) -> None:
         self._session, self._number = self._call({"op": "session_open"})["client"], 0
 
-    def _resume(self) -> int | None:
-        """Load the progress of an interrupted import into this cluster, and skip the input that it has stored. Returns
-        the id of that import's session, or None if there is nothing to resume."""
+    def _resume(self) -> None:
+        """Load the progress of an interrupted import into this cluster, and skip the input that it has stored."""
         try:
             kept = json.loads(text.read(self._state)) if self._state else {}
-            kept = {"format": "jsonl", "prefix": "", **kept}  # files from older versions lack these fields
+            kept = {"format": "jsonl", "prefix": "", "rev": 0, **kept}  # files from older versions lack these fields
             if {name: kept[name] for name in self._identity} != self._identity:
-                return None
+                return
             place = Place(kept["bytes"], kept["lines"], kept["crc"])
-            session = int(kept["session"])
+            session, rev = int(kept["session"]), int(kept["rev"])
         except FileNotFoundError, ValueError, KeyError, TypeError:
-            return None
-        if self._restart:
-            return session
+            return
+        self._call({"op": "session_close", "client": session})
+        if self._restart or not place.lines:
+            return
+        source = self._source
+        changed = set() if self._must_resume else self._changed_since(rev, session)
+        touched = [record["key"] for record, _ in source.lines(place.bytes) if changed and record["key"] in changed]
+        if (source.place.bytes, source.place.crc) != (place.bytes, place.crc):
+            raise UsageError(
+                f"{source.name} differs from the input of the interrupted import. To start over, add --restart."
+            )
+        where = f"{source.unit} {place.lines:,}"
+        if touched or changed is None:
+            how = f"have been changed or deleted since, such as {touched[0]!r}" if touched else "may have changed since"
+            raise UsageError(
+                f"An earlier import stopped after {where}, and keys that it stored {how}. To import everything again, "
+                "add --restart. To import only the rest, add --resume."
+            )
+        self._done, self._rev = place, rev
+        complain(f"Resuming after {where}. To start over, add --restart.")
+
+    def _changed_since(self, rev: int, session: int) -> set[str] | None:
+        """The keys that somebody other than `session` has changed after `rev`, or None if the history doesn't say."""
+        fields = {"prefix": self._source.into + self._source.prefix, "from": rev + 1}
+        changed: set[str] = set()
         try:
-            self._source.skip(place)
-        except UsageError as error:
-            raise UsageError(f"{error.message} To start over, add --restart.") from None
-        self._done = place
-        if place.lines:
-            complain(f"Resuming after {self._source.unit} {place.lines:,}. To start over, add --restart.")
-        return session
+            for page in history_pages(self._client, fields, timeout_s=self._patience_s):
+                if page["rev"] < rev:  # the cluster has lost writes
+                    return None
+                changed.update(change["key"] for change in page["changes"] if change.get("client") != session)
+        except Compacted, Forbidden:
+            return None
+        return changed
 
     def _save(self) -> None:
         """Write the progress to the state file, unless the import is complete or has sent nothing yet."""
@@ -324,7 +362,7 @@ class Importer:
             return
         self._saved_at = time.monotonic()
         beside = self._state.with_name(f"{self._state.name}.new")
-        kept = {**self._identity, **self._done._asdict(), "session": self._session}
+        kept = {**self._identity, **self._done._asdict(), "rev": self._rev, "session": self._session}
         try:
             beside.write_text(json.dumps(kept), encoding="utf-8")
             os.replace(beside, self._state)

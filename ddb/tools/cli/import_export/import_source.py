@@ -3,16 +3,15 @@
 A backup, or a file with one record per line, is streamed, so it may be of any size. Any other file is first parsed and
 checked as a whole, and each of its entries is then turned into one line.
 
-Invariants:
-- For a UTF-8 file without a byte order mark, a `Place` is computed as in 4.0.0 and 5.0.0. So an import that one of
-  those versions began can be resumed.
-- The checksum of an export does not depend on the encoding, the line endings or empty lines.
+Invariant: the checksum of an export does not depend on the encoding, the line endings or empty lines.
 """
 
 from __future__ import annotations
 
 import codecs
+import contextlib
 import itertools
+import math
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,6 +32,9 @@ lazy from ddb.tools.cli.import_export.import_formats.backup_files import Backup
 
 SQLITE: Final = b"SQLite format 3\0"  # a backup begins with these bytes
 WHOLE_BYTES_MAX: Final = 256 << 20  # a larger file is refused, unless it has one record per line and can be streamed
+INCONSISTENT: Final = (
+    "is not a consistent snapshot, and may hold half of a transaction. To accept that, add --accept-inconsistent."
+)
 BLANK_BYTES_MAX: Final = 1 << 20  # of empty lines among the first ones, which stay in memory until the format is known
 
 
@@ -54,6 +56,8 @@ class Source:
         self.has_keys = False  # whether a key with `prefix` was found so far
         self.name = "standard input" if name == "-" else name
         self.place = Place()
+        self.accepts_inconsistent = False  # whether an export may be one that is not a consistent snapshot
+        self._path = name if name != "-" and Path(name).is_file() else None
         self._export = ExportCheck()
         self._document: Document | None = None
         self._backup: Backup | None = None
@@ -99,31 +103,32 @@ class Source:
     def export_problem(self) -> str:
         """A message if the input is an export that was cut off or modified, and otherwise an empty string. Valid only
         after the last line has been read."""
+        if self._export.is_inconsistent and not self.accepts_inconsistent:
+            return f"{self.name} {INCONSISTENT} Its keys were read all the same, because only its last line says so."
         return f"{self.name} {fault}" if (fault := self._export.fault()) else ""
 
     def span(self, first: int, last: int) -> str:
         """Describe a part of the input for an error message, such as `all.jsonl:1-1000`."""
         return f"{self.name}:{first}-{last}" if self.unit == "line" else f"{self.name}, keys {first} to {last}"
 
-    def skip(self, place: Place) -> None:
-        """Skip the input up to `place`, to resume an import. Raises UsageError if the checksum shows that it has
-        changed."""
-        while self.place.bytes < place.bytes and (line := self._next()) is not None:
-            record = {}
-            if line and not line.startswith(b'{"key":'):  # decode only the export's metadata lines, for speed
-                try:
-                    record = export_data.decoded(line)
-                except BadRequest:
-                    break
-            self._export.add(line, record)
-        if (self.place.bytes, self.place.crc) != (place.bytes, place.crc):
-            raise UsageError(f"{self.name} differs from the input of the interrupted import.")
-        self.has_keys = place.lines > 0
+    def _expect_consistent(self) -> None:
+        """Read the whole file once, if it can be read twice. Raises UsageError if it is an inconsistent export."""
+        path, self._path = self._path, None
+        if path is None or self.accepts_inconsistent:
+            return
+        with open(path, "rb") as stream:
+            ahead = Source(stream, path, form=self.form)
+            while (line := ahead._next()) is not None:
+                if not line.startswith(b'{"key":'):  # decode only the export's metadata lines, for speed
+                    with contextlib.suppress(BadRequest):
+                        ahead._export.add(line, export_data.decoded(line))
+        if ahead._export.is_inconsistent:
+            raise UsageError(f"{self.name} {INCONSISTENT}")
 
-    def lines(self) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """Yield each line that has a key with `prefix`, both decoded and as bytes. Raises UsageError, with the line's
-        number, at the first invalid line."""
-        while (line := self._next()) is not None:
+    def lines(self, until: float = math.inf) -> Iterator[tuple[dict[str, Any], bytes]]:
+        """Yield each line that has a key with `prefix`, both decoded and as bytes, up to the byte `until`. Raises
+        UsageError, with the line's number, at the first invalid line."""
+        while self.place.bytes < until and (line := self._next()) is not None:
             if not line:
                 continue
             try:
@@ -137,6 +142,9 @@ class Source:
             except (BadRequest, Refused) as error:
                 has_comment = json_files.has_comment(line.decode(errors="replace"))
                 raise self._error(json_files.NO_COMMENTS if has_comment else error.message, self.place.lines) from None
+            # Exports of 5.9.0 and earlier say only in their last line whether they are consistent.
+            if record.get(MARK) == "export" and "key" not in record and "consistent" not in record:
+                self._expect_consistent()
             self._export.add(line, record)
             if "key" in record and record["key"].startswith(self.prefix, len(self.into)):
                 self.has_keys = True
@@ -239,6 +247,7 @@ class ExportCheck:
     def __init__(self) -> None:
         self.has_begun = False
         self.is_open = False
+        self.is_inconsistent = False
         self._is_changed = False
         self._crc = 0
 
@@ -249,6 +258,7 @@ class ExportCheck:
             self.has_begun, self.is_open, self._crc = True, True, 0
         elif mark == "end":
             self.is_open = False
+            self.is_inconsistent |= record.get("consistent") is False
             self._is_changed |= record["crc32"] != self._crc
         if line:
             self._crc = zlib.crc32(b"\n", zlib.crc32(line, self._crc))

@@ -8,8 +8,9 @@ import io
 import json
 import signal
 import subprocess
+import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ import pytest
 
 from ddb import strict_json
 from ddb.client.generated.client import Client, connect
-from ddb.errors import BadRequest, Compacted, SessionExpired
+from ddb.errors import BadRequest, Compacted, DdbError, SessionExpired
 from ddb.tools.cli.arguments import find, parse
 from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.import_data import Importer, Source
@@ -402,24 +403,59 @@ def test_an_export_under_load_is_a_consistent_snapshot(
     assert rows(target) == rows(source)
 
 
-def test_an_inconsistent_export_reports_the_range_of_revisions_it_spans(
-    source: Client, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("kept_revisions", [2, 0])
+def test_an_export_needs_only_the_history_of_one_page_and_fails_without_it(
+    source: Client, target: Client, monkeypatch: pytest.MonkeyPatch, kept_revisions: int
 ) -> None:
-    for n in range(4):
-        source.put(f"k{n}", n)
-    monkeypatch.setattr(export_data, "PAGE_ITEMS", 2)
-    call = source.call
+    source.batch([{"op": "put", "key": f"k{n}", "value": 0} for n in range(9)])
+    monkeypatch.setattr(export_data, "PAGE_ITEMS", 1)
+    call, revs = source.call, []
 
     def forgetful(request: dict[str, Any], **more: Any) -> dict[str, Any]:
-        if request["op"] == "history":
+        if request["op"] == "history" and request["from"] <= revs[-1] - kept_revisions:
             raise Compacted("gone", oldest=10**9)
         return call(request, **more)
 
+    def transfer(text: str) -> None:
+        ops = [{"op": "incr", "key": "k0", "by": -1}, {"op": "incr", "key": "k8", "by": 1}]
+        revs.append(call({"op": "txn", "then": ops})["rev"])
+
     monkeypatch.setattr(source, "call", forgetful)
     out = io.BytesIO()
-    said = export_data.Exporter(source, {}, 10.0, lambda text: source.put("k0", text) and None).to_stream(out)
-    assert "not a consistent snapshot: each key is as it was at some revision from" in said
-    assert json.loads(out.getvalue().splitlines()[-1])["consistent"] is False
+    with nullcontext() if kept_revisions else pytest.raises(DdbError, match="can't be a consistent snapshot"):
+        export_data.Exporter(source, {}, 10.0, transfer).to_stream(out)
+    assert run_raw(target, "import", "-", stdin=out.getvalue()).returncode == (0 if kept_revisions else 1)
+    assert not kept_revisions or rows(target)["k0"] == -rows(target)["k8"] == -8
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_an_inconsistent_export_of_an_earlier_release_is_imported_only_with_consent(
+    target: Client, tmp_path: Path, encoding: str
+) -> None:
+    lines = b'{"ddb":"export","version":1,"cluster":"c","from":1,"range":{}}\n' + export_data.put("a", 1)
+    lines += b'{"ddb":"end","rev":9,"consistent":false,"keys":1,"changes":0,"crc32":%d}\n' % zlib.crc32(lines)
+    file = tmp_path / "old"
+    file.write_text(lines.decode(), encoding=encoding)
+    ran = run_raw(target, "import", str(file))
+    assert ran.returncode == 2 and b"--accept-inconsistent" in ran.stderr and rows(target) == {}
+    assert run_raw(target, "import", str(file), "--accept-inconsistent").returncode == 0 and rows(target) == {"a": 1}
+    assert run_raw(target, "import", "-", stdin=lines).returncode == 1
+
+
+@pytest.mark.parametrize("since", ["nothing", "other key", "delete", "put"])
+def test_an_import_resumes_by_itself_only_if_its_keys_are_untouched(target: Client, tmp_path: Path, since: str) -> None:
+    file = tmp_path / "in"
+    stored = export_data.put("a", 1) + export_data.put('"\\🌊', 2)
+    file.write_bytes(stored + b"nonsense\n")
+    assert run_raw(target, "import", str(file)).returncode == 2
+    if since != "nothing":
+        target.delete('"\\🌊') if since == "delete" else target.put("c" if since == "other key" else "a", 0)
+    file.write_bytes(stored + export_data.put("c", 3))
+    ran = run_raw(target, "import", str(file))
+    if since in ("delete", "put"):
+        assert ran.returncode == 2 and b"add --restart" in ran.stderr and "c" not in rows(target)
+        ran = run_raw(target, "import", str(file), "--restart")
+    assert ran.returncode == 0 and rows(target) == {"a": 1, '"\\🌊': 2, "c": 3}
 
 
 def test_an_export_that_is_too_old_to_resume_begins_anew(
@@ -434,8 +470,6 @@ def test_an_export_that_is_too_old_to_resume_begins_anew(
     def forgetful(request: dict[str, Any], **more: Any) -> dict[str, Any]:
         if request["op"] == "history":
             raise Compacted("gone", oldest=10**9)
-        if request["op"] == "scan":
-            call({"op": "put", "key": "c", "value": "tomorrow"})
         return call(request, **more)
 
     monkeypatch.setattr(source, "call", forgetful)
@@ -444,7 +478,7 @@ def test_an_export_that_is_too_old_to_resume_begins_anew(
     lines = (tmp_path / "all").read_bytes().splitlines()[1:-1]
     assert [export_data.read(line)["key"] for line in lines] == ["b", "c"]
     said = capsys.readouterr().err
-    assert "too old to resume" in said and "not a consistent snapshot" in said  # whatever --quiet says
+    assert "too old to resume" in said  # whatever --quiet says
 
 
 def test_an_export_line_encodes_either_a_value_or_a_deletion() -> None:

@@ -316,6 +316,8 @@ def test_an_import_of_any_format_resumes(
         assert run_here("import", file)[0] == 130
     client.put("b", "newer")
     code, _, err = run_here("import", file)
+    assert code == 2 and "changed or deleted since, such as 'b'" in err
+    code, _, err = run_here("import", file, "--resume")
     assert code == 0 and "Resuming after" in err
     assert rows(client) == {"a": "1", "b": "newer", "c": "1"}
     assert list(tmp_path.iterdir()) == [file]
@@ -331,7 +333,7 @@ def test_a_progress_file_from_5_0_is_resumed_unless_that_release_misread_the_inp
     place = {"bytes": len(line), "lines": 1, "crc": zlib.crc32(line), "joined": False}
     state = {"cluster": client.status()["cluster"], "into": "", **place, "session": session}
     (tmp_path / "in.import").write_text(json.dumps(state))
-    assert run_here("import", tmp_path / "in")[0] == 0
+    assert run_here("import", tmp_path / "in", "--resume")[0] == 0
     assert rows(client) == ({} if is_resumed else OSLO)
 
 
