@@ -301,7 +301,7 @@ class Store:
         # 3, and the next put would create version 4 again.
         return self.changed.rows.get(key) or (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
 
-    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = (), blind: Collection[str] = ()) -> None:
         """Read the rows of `keys` with a few large queries, which is faster than one query for each key.
 
         The cache keeps them only until the next call of `prefetch` or `fit_memory`, because most of them are about to
@@ -320,7 +320,7 @@ class Store:
         bytes_left = self.memory_bytes // PREFETCHED_PART
         for first in range(0, len(unknown), PREFETCHED_AT_ONCE):
             some = unknown[first : first + PREFETCHED_AT_ONCE]
-            rows = self._file.rows_of(some, bytes_left)
+            rows = self._file.rows_of(some, bytes_left, blind)
             self._cache.prefetched |= rows
             if len(some) >= PROGRESS_ROWS:
                 self.on_progress()

@@ -209,8 +209,8 @@ async def queue_promote(db):
 
 
 RECORDED_IN_BULK = {
-    new_keys: {"calls in nodes": 22_600, "SQL statements": 43.5},
-    new_keys_with_ttl: {"calls in nodes": 30_400, "SQL statements": 39},
+    new_keys: {"calls in nodes": 22_600, "SQL statements": 51.5},
+    new_keys_with_ttl: {"calls in nodes": 30_400, "SQL statements": 47},
     overwrites: {"calls in nodes": 27_500, "SQL statements": 53.5},
     overwrites_with_ttl: {"calls in nodes": 36_500, "SQL statements": 48.5},
     deletes: {"calls in nodes": 36_600, "SQL statements": 1044},

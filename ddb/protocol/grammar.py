@@ -259,3 +259,9 @@ def written_keys(commands: Sequence[Command]) -> set[str]:
 def overwritten_keys(commands: Sequence[Command]) -> set[str]:
     """The keys that `commands` write with sure puts. Puts inside a batch or a txn are not included."""
     return {write[KEY] for write in map(unwrapped, commands) if is_sure_put(write)}
+
+
+def blindly_put_keys(commands: Sequence[Command]) -> set[str]:
+    """The keys that `commands` write with sure puts, also inside a batch. A txn may depend on what its keys hold."""
+    writes = [write for write in map(unwrapped, commands) if write[OP] != "txn"]
+    return {part[KEY] for part in with_parts(writes) if is_sure_put(part)}

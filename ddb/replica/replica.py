@@ -25,7 +25,7 @@ from typing import Final
 
 from ddb.errors import CorruptStore
 from ddb.protocol import codec
-from ddb.protocol.grammar import Command, overwritten_keys, written_keys
+from ddb.protocol.grammar import Command, blindly_put_keys, overwritten_keys, written_keys
 from ddb.protocol.messages import (
     Append,
     AppendReply,
@@ -443,7 +443,7 @@ class Replica:
         Reading one key alone takes 10 µs, but only 3.5 µs among some hundred others. This halves the time of a start.
         """
         commands = [*chain(*[batch.commands or () for batch in batches])]
-        self.machine.table.prefetch(written_keys(commands), overwritten_keys(commands))
+        self.machine.table.prefetch(written_keys(commands), overwritten_keys(commands), blindly_put_keys(commands))
 
     # --- the commit index on disk ---------------------------------------------------------------------------------
 

@@ -93,6 +93,7 @@ class Table(ReadableTable, Protocol):
     def remove(self, key: str, old: Row) -> None:
         """Remove `key`, whose current row is `old`."""
 
-    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = (), blind: Collection[str] = ()) -> None:
         """Load the rows of `keys` together, because the caller is about to read them one by one. For the keys that are
-        also in `overwritten`, the caller will need only the `header`."""
+        also in `overwritten`, the caller will need only the `header`. Those in `blind` are put whether or not they
+        exist."""

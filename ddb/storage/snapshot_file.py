@@ -5,17 +5,18 @@ its own. The connection here only reads, and belongs to the loop's thread.
 
 Invariants:
 - No row is returned before its checksum has been compared.
+- A read or a condition finds a key missing only after the checksums of its two neighbours have been compared.
 - A read of the history notices if a checkpoint has dropped the changes that it wants.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice, takewhile
+from itertools import filterfalse, islice, takewhile
 from operator import gt, le
 from pathlib import Path
 from typing import Any, Final
@@ -34,6 +35,10 @@ POINT: Final = {
     for format in sqlite_snapshot.SCHEMAS
 }
 MANY: Final = sqlite_snapshot.SELECT + " WHERE key IN"
+NEIGHBOURS: Final = (
+    f"SELECT * FROM ({sqlite_snapshot.SELECT} WHERE key < ?1 ORDER BY key DESC LIMIT 1) UNION ALL "
+    f"SELECT * FROM ({sqlite_snapshot.SELECT} WHERE key > ?1 ORDER BY key LIMIT 1)"
+)
 # SQLite seeks by the first of the two conditions. The second only allows it to use the partial index.
 ENDS_AFTER: Final = "SELECT ends, key FROM kv WHERE (ends, key) > (?, ?) AND ends > 0 ORDER BY ends, key LIMIT 500"
 # SQLite's page cache for reads. It holds the inner B-tree pages of about two million rows. With 2 MiB, a look-up takes
@@ -73,6 +78,7 @@ class SnapshotFile:
         self.is_scrubbing = False  # see Store.is_scrubbing
         self.has_damaged_versions = False  # if so, nothing writes to their table, and a checkpoint replaces the file
         self._reader: sqlite3.Connection | None = None
+        self._is_changed: Callable[[str], bool] = lambda key: False
 
     # --- opening and closing ------------------------------------------------------------------------------------
 
@@ -82,6 +88,7 @@ class SnapshotFile:
         `is_changed(key)` tells whether memory has something newer for a key than the file has. It is registered as the
         SQL function `changed`, so that scans can skip such keys.
         """
+        self._is_changed = is_changed
         # SQLite would open a write-protected file, too, and fail only at the first checkpoint. The handle must stay
         # open for as long as the connections, or they lose their locks: see Disk.database.
         try:
@@ -133,6 +140,15 @@ class SnapshotFile:
         assert self._reader is not None
         return self._reader
 
+    @contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        """Let several statements see the same checkpoint, and lock the file only once."""
+        self._connection.execute("BEGIN")
+        try:
+            yield self._connection
+        finally:
+            self._connection.execute("ROLLBACK")
+
     # --- the state ----------------------------------------------------------------------------------------------
 
     def read_meta(self) -> Meta:
@@ -160,11 +176,33 @@ class SnapshotFile:
             fields = self._connection.execute(POINT[self.meta.format], (key,)).fetchone()
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
+        if fields is None:
+            self._check_missing([key])
         return None if fields is None else self._checked(key, fields)
 
-    def rows_of(self, keys: Sequence[str], bytes_max: int) -> Rows:
+    def _check_missing(self, keys: Iterable[str]) -> None:
+        """Raise CorruptStore if damage may be hiding one of `keys`, which SQLite has not found.
+
+        Say a flipped bit has turned "k5" into "k7". The search for "k5" then fails, and so may that for "k6", which the
+        false "k7" sends the wrong way. But a search that a damaged key has misled always ends right beside that key.
+        """
+        sql = NEIGHBOURS.format(*[ends_column(self.meta.format)] * 2)
+        low: str | None = ""
+        high: str | None = ""
+        with errors(self.path), self._transaction() as connection:
+            for key in keys:
+                if (low is None or low < key) and (high is None or key < high):
+                    continue  # it has the same neighbours as the previous key
+                low = high = None
+                for fields in connection.execute(sql, (key,)).fetchall():
+                    # A checkpoint may just have written a changed row in a newer format than `meta` knows.
+                    if not sqlite_snapshot.is_intact(fields[0], fields[1:]) and not self._is_changed(fields[0]):
+                        raise sqlite_snapshot.damaged_row(self.path, fields[0])
+                    low, high = (fields[0], high) if fields[0] < key else (low, fields[0])
+
+    def rows_of(self, keys: Sequence[str], bytes_max: int, blind: Collection[str] = ()) -> Rows:
         """The rows of `keys`, with None for those that don't exist. Once the values exceed `bytes_max`, it stops, and
-        leaves the other keys out."""
+        leaves the other keys out. The keys in `blind` are about to be put, whether or not they exist."""
         rows: Rows = {}
         try:
             with closing(select_in(self._connection, MANY.format(ends_column(self.meta.format)), keys)) as found:
@@ -175,6 +213,9 @@ class SnapshotFile:
                         return rows
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
+        # Checking the neighbours of each new key, too, would slow plain puts down by a third.
+        if missing := [key for key in filterfalse(blind.__contains__, keys) if key not in rows]:
+            self._check_missing(missing)
         return dict.fromkeys(keys) | rows
 
     def keys(self, start: str, end: str | None, reverse: bool, expected: int) -> Iterator[list[str]]:
@@ -312,35 +353,25 @@ class SnapshotFile:
         Until the next checkpoint, it is the key's row in the file, and then it is in the history. A worker may commit
         that checkpoint at any moment, so this asks the file itself how far it is.
         """
-        connection = self._connection
-        with errors(self.path):
-            connection.execute("BEGIN")
-            try:
-                meta = sqlite_snapshot.read_meta(connection, self.path)
-                if meta.applied < rev:
-                    fields = connection.execute(POINT[meta.format], (key,)).fetchone()
-                    return None if fields is None else self._checked(key, fields)
-                id = meta.kept.first_id(rev)
-                found = sqlite_history.read(connection, meta.format, meta.kept.origin, id, id + 1)
-                return next((old for _, (*_, old, _) in found), None)
-            finally:
-                connection.execute("ROLLBACK")
+        with errors(self.path), self._transaction() as connection:
+            meta = sqlite_snapshot.read_meta(connection, self.path)
+            if meta.applied < rev:
+                fields = connection.execute(POINT[meta.format], (key,)).fetchone()
+                return None if fields is None else self._checked(key, fields)
+            id = meta.kept.first_id(rev)
+            found = sqlite_history.read(connection, meta.format, meta.kept.origin, id, id + 1)
+            return next((old for _, (*_, old, _) in found), None)
 
     def _changes(self, low: int, high: int, start: str, end: str | None, reverse: bool) -> list[tuple[int, Record]]:
         """The next few changes with `low <= id < high`; see sqlite_history.read. If a checkpoint has dropped some of
         them meanwhile, this updates `meta` and raises Compacted."""
-        connection = self._connection
-        with errors(self.path):
-            connection.execute("BEGIN")
-            try:
-                kept = sqlite_snapshot.read_meta(connection, self.path).kept
-                if kept.origin != self.meta.kept.origin or low < kept.first_id(kept.floor + 1):
-                    self.meta = replace(self.meta, kept=kept)
-                    oldest = kept.floor + 1
-                    raise Compacted(f"The history before revision {oldest} has been compacted.", oldest=oldest)
-                return sqlite_history.read(connection, self.meta.format, kept.origin, low, high, start, end, reverse)
-            finally:
-                connection.execute("ROLLBACK")
+        with errors(self.path), self._transaction() as connection:
+            kept = sqlite_snapshot.read_meta(connection, self.path).kept
+            if kept.origin != self.meta.kept.origin or low < kept.first_id(kept.floor + 1):
+                self.meta = replace(self.meta, kept=kept)
+                oldest = kept.floor + 1
+                raise Compacted(f"The history before revision {oldest} has been compacted.", oldest=oldest)
+            return sqlite_history.read(connection, self.meta.format, kept.origin, low, high, start, end, reverse)
 
     # --- the versions of keys -----------------------------------------------------------------------------------
 

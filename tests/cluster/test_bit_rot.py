@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 
 import pytest
@@ -56,7 +57,6 @@ def test_a_single_node_with_corrupt_data_exits_and_advises_restoring_a_backup(tm
     with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         hide_key(cluster, node)
-        assert node.ask(op="get", key="precious")["found"] is False
         report = doctor(cluster, capsys)
         assert "scrubbing" in report or "Restore a backup" in str(damage(report))  # a busy machine may take longer
         assert node.wait_ended() == 1 and "Restore a backup" in node.log
@@ -75,3 +75,13 @@ def test_an_unfinished_scrub_is_mentioned_but_is_no_problem(tmp_path, capsys, mo
         assert doctor(cluster, capsys)["scrubbing"] == ["n1"]
         assert main.main(["doctor", "--server", cluster.addresses]) == 0
         assert "continues on n1" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("request_", [{"op": "get"}, {"op": "put", "value": 2, "if": {"exists": False}}])
+def test_a_key_with_a_flipped_bit_is_not_taken_for_missing(tmp_path, request_):
+    with Cluster(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        hide_key(cluster, node)
+        with contextlib.suppress(OSError):  # the node may exit before it replies
+            assert not node.ask(key="precious", **request_)["ok"]
+        assert node.wait_ended() == 1 and "Restore a backup" in node.log

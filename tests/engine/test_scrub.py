@@ -37,7 +37,7 @@ def test_an_idle_node_finds_a_flipped_bit_in_a_key_and_is_repaired(role, monkeyp
             file = engine.store.disk.names[engine.store.path]
             file.now[file.now.index(KEY.encode())] ^= 0x10
             file.version += 1
-            assert engine.store._file.row(KEY) is None and not list(engine.warnings())
+            assert not list(engine.warnings())
             await sim.until(lambda: "is waiting for the leader's copy" in str(*engine.warnings()), within_s=6)
             await sim.until(lambda: "replaced it" in str(*engine.warnings()))
             assert engine.store.verify().count == 1 and (await db.get(KEY)).value == 1

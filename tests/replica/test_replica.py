@@ -186,7 +186,7 @@ class Filed(MemoryTable):
         self.cold = True
         self.prefetched: list[set[str]] = []
 
-    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = (), blind: Collection[str] = ()) -> None:
         self.prefetched.append(set(keys))
 
 
@@ -784,7 +784,9 @@ def test_a_configuration_change_overwritten_by_a_new_leader_is_reported_as_not_a
 
 def test_a_damaged_row_found_during_prefetch_marks_the_member_as_corrupt() -> None:
     class Damaged(Filed):
-        def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
+        def prefetch(
+            self, keys: Collection[str], overwritten: Collection[str] = (), blind: Collection[str] = ()
+        ) -> None:
             raise CorruptStore("damaged")
 
     cluster = ReplicaCluster()

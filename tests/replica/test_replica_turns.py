@@ -49,7 +49,7 @@ def test_a_membership_change_is_applied_even_if_the_rows_are_not_in_memory(membe
 
 def test_a_large_entry_is_applied_in_its_own_loop_iteration_and_only_its_rows_are_prefetched(member):
     loaded = []
-    hook(member.replica.machine.table, "prefetch", before=lambda keys, overwritten: loaded.extend(keys))
+    hook(member.replica.machine.table, "prefetch", before=lambda keys, *_: loaded.extend(keys))
     assert member.append(PUT, {**LARGE_PUT, "key": "large"}) and member.applied == 1
     assert not member.flush() and member.applied == 2
     assert loaded == ["large"]

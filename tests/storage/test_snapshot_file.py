@@ -2,14 +2,16 @@
 
 import errno
 import random
+import re
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
 import pytest
 
 from ddb.errors import Compacted, CorruptStore, InvariantError, StartupError
+from ddb.protocol.grammar import blindly_put_keys
 from ddb.storage import snapshot_file, sqlite_history, sqlite_snapshot
 from ddb.storage.disk import Disk
 from ddb.storage.snapshot_file import ENDS_AFTER, SnapshotFile
@@ -210,3 +212,36 @@ def test_a_replaced_row_is_found_before_and_after_the_next_commit(store):
     assert (store.replaced(2, KEY), store.replaced(2, "missing")) == (old, None)
     store.begin_checkpoint(2, 1, None, extract_of([record], floor=1)).write()
     assert store.replaced(2, KEY) == old
+
+
+def test_no_flipped_bit_in_a_key_makes_any_key_seem_missing(store):
+    rng = random.Random(1)
+    keys = [f'"é\\{number:04}' for number in range(0, 2000, 3)]
+    for key in keys:
+        put(store, key, b"1" * 50, 1)
+    checkpoint(store, 1)
+    store.close()
+    whole = store.path.read_bytes()
+    for _ in range(20):
+        key = rng.choice(keys).encode()
+        damaged, position = bytearray(whole), rng.randrange(len(key))
+        for found in re.finditer(re.escape(key), whole):  # free space may have old copies
+            damaged[found.start() + position] ^= 1 << position % 8
+        store.path.write_bytes(damaged)
+        with closing(SnapshotFile(store.path, store.disk)) as file:
+            file.open(bool)
+            for one in keys:
+                with suppress(CorruptStore):
+                    assert file.row(one) is not None
+            with pytest.raises(CorruptStore):
+                file.rows_of(['"é\\0001', key.decode()], 1 << 20)
+
+
+def test_only_keys_that_a_read_or_a_condition_may_need_have_their_neighbours_checked():
+    commands = [
+        ["put", "plain", 1],
+        ["batch", [["put", "in a batch", 1], ["put", "if absent", 1, {"if": [["rev", "if absent", 0]]}]]],
+        ["txn", [], [["put", "in a txn", 1]], []],
+        ["incr", "counter", 1],
+    ]
+    assert blindly_put_keys(commands) == {"plain", "in a batch"}

@@ -25,7 +25,7 @@ class MemoryTable:
 
     header = row
 
-    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = (), blind: Collection[str] = ()) -> None:
         pass
 
     def put(self, key: str, row: Row, old: Row | None) -> None:
