@@ -66,6 +66,15 @@ Rank = tuple[int, int, str, str]
 """A member's place in the bully's order: (term of its last entry, index of its last entry, name, id). The log comes
 first, so a member with a higher rank has a log that is at least as up to date (§5.4.1)."""
 
+CATCHING_UP: Final = " "
+"""A member that is still applying its log puts this before its name in its rank. As the leader, it would keep clients
+waiting. A space sorts before every name, so each member that is ready and has the same log outranks it."""
+
+
+def is_catching_up(rank: Rank) -> bool:
+    """Whether the member with `rank` has a backlog of committed entries to apply."""
+    return rank[2].startswith(CATCHING_UP)
+
 
 class Move(enum.Enum):
     """The action that a strategy asks its member to take now."""
@@ -294,9 +303,10 @@ class RandomTimeouts(Election):
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         super().__init__(timeout_s, rng)
         self._pre_voting = False
+        self._has_objected = False  # to a member that is catching up, since the last leader
 
     def heard_leader(self, now: float) -> None:
-        self._pre_voting = False
+        self._pre_voting = self._has_objected = False
         self._round_trip_s = 0.0
         self.due_at = now + self._timeout_s * (1.0 + self._rng.random())
 
@@ -319,6 +329,12 @@ class RandomTimeouts(Election):
     def on_pre_vote(self, now: float, view: View, rank: Rank) -> Answer:
         if view.hears_leader:
             return Answer.LEADER
+        is_readier = view.rank[:2] == rank[:2] and is_catching_up(rank) and not is_catching_up(view.rank)
+        if is_readier and view.may_campaign and not self._has_objected:
+            # Beyond the paper: this member could serve clients sooner. It objects only once, in case it can't win.
+            self._has_objected = True
+            self.suspect_leader(now)
+            return Answer.ALIVE
         # Say yes if the asker's log is up to date enough for a real vote (diss. §9.6). The first two fields of a rank
         # are the term and index of the last entry.
         return Answer.ALIVE if view.rank[:2] > rank[:2] else Answer.YIELD

@@ -25,7 +25,7 @@ from dataclasses import replace
 from typing import Final
 
 from ddb.config import Bounds, Timing
-from ddb.election import Answer, Election, Move, View, Vote, decide_vote
+from ddb.election import CATCHING_UP, Answer, Election, Move, View, Vote, decide_vote
 from ddb.errors import BadRequest, NoLeader, Overloaded, invariant
 from ddb.protocol import codec
 from ddb.protocol.grammar import Command
@@ -105,6 +105,8 @@ class Raft(RaftState):
         self.losses = LossDetector(name, log, hard_state.commit)
         self.may_campaign = True  # False while this member could not serve as leader, as with a full disk
         self.may_apply = True  # False while committed entries must wait, because there is no memory for their changes
+        self._commit_at_tick = self.known_commit
+        self._is_catching_up = self._last_applied < self._commit_at_tick
         self._connected: set[str] = set()
         self.heard_leader_at = float("-inf")
         self._ticked_at = now
@@ -298,6 +300,10 @@ class Raft(RaftState):
         if it has lost its leader (§5.2). Call this about every `tick_s`."""
         previous_tick_at = self._ticked_at
         self._ticked_at = now
+        # Beyond the paper. A rank must not change during an election, or two members might defer to each other.
+        if self.hears_leader(now):
+            self._is_catching_up = self._last_applied < self._commit_at_tick
+            self._commit_at_tick = self.known_commit
         if self._leadership is not None:
             self._check_quorum(self._leadership, now, now - previous_tick_at)  # may step down
         self._ran_at = now
@@ -365,10 +371,14 @@ class Raft(RaftState):
 
     def _view(self, now: float) -> View:
         """The facts that the election strategy needs for a decision."""
-        rank = (*self.log.last_entry, self.name, self.id)
+        rank = (*self.log.last_entry, self._ranked_name, self.id)
         return View(
             self.id, rank, self.config.voters, frozenset(self._connected), self.hears_leader(now), self._is_eligible
         )
+
+    @property
+    def _ranked_name(self) -> str:
+        return CATCHING_UP + self.name if self._is_catching_up else self.name
 
     @property
     def _is_eligible(self) -> bool:
@@ -398,8 +408,8 @@ class Raft(RaftState):
         """
         for voter in self.config.voters:
             if voter != self.id:
-                request = ElectionRequest(self.id, voter, self.term, *self.log.last_entry, self.name, self._pre_vote_id)
-                self.send(request)
+                last = self.log.last_entry
+                self.send(ElectionRequest(self.id, voter, self.term, *last, self._ranked_name, self._pre_vote_id))
 
     def _on_election_request(self, m: ElectionRequest, now: float) -> None:
         view = self._view(now)

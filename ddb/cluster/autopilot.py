@@ -98,6 +98,7 @@ class Autopilot:
                 present_s=now - self._connected_at.get(id, now),
                 leaving=now - self._leaving_since.get(id, now) >= STOP_TOGETHER_S,
                 stalled=id in stalled,
+                has_applied=progress.has_applied,
             )
             for id, progress in state.raft.progress.items()
         }

@@ -37,6 +37,7 @@ class MemberHealth:
     present_s: float = 0.0  # for how long it has been connected
     leaving: bool = False  # it has said that it is about to stop
     stalled: bool = False  # it says that its disk does not finish a save
+    has_applied: bool = True  # it has applied the log since it connected, so it can answer clients
 
 
 @dataclass(frozen=True, slots=True)

@@ -229,7 +229,7 @@ class ElectionRequest(RaftMessage):
 
     last_term: int
     last_index: int
-    name: str
+    name: str  # as in the sender's rank (election.py)
     ask: int  # the id of this pre-vote, which the reply repeats
 
 

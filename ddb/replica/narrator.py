@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
 
-from ddb.election import Answer, Bully, Move, Rank, View, Vote
+from ddb.election import CATCHING_UP, Answer, Bully, Move, Rank, View, Vote, is_catching_up
 from ddb.protocol.messages import Configuration, Member, VoteReply, VoteRequest
 from ddb.raft import Raft
 from ddb.raft_state import RaftEvents
@@ -84,6 +84,7 @@ class Narrator(RaftEvents):
 
     def answering(self, asker: Rank, answer: Answer, view: View) -> None:
         *_, name, id = asker
+        name = name.removeprefix(CATCHING_UP)
         self._notice_silence(view)
         if answer is Answer.LEADER:
             leader = self._raft.leader
@@ -114,7 +115,7 @@ class Narrator(RaftEvents):
         if answer is Answer.LEADER:
             self._say(f"learned from {name} that the leader is still alive.")
         elif answer is Answer.ALIVE:
-            why = "ranks higher" if isinstance(self._raft.election, Bully) else "has a newer log"
+            why = "ranks higher" if isinstance(self._raft.election, Bully) else "is further ahead"
             self._say(f"was told to wait by {name}, which {why}.")
 
     # --- who votes, and who wins --------------------------------------------------------------------------------
@@ -320,10 +321,13 @@ def _difference(higher: Rank, lower: Rank) -> str:
     """The first field in which two ranks differ, in words."""
     term, index, name, _ = higher
     other_term, other_index, other_name, _ = lower
+    name, other_name = name.removeprefix(CATCHING_UP), other_name.removeprefix(CATCHING_UP)
     if term != other_term:
         return f"{name}'s log is newer (it ends in term {term}, and {other_name}'s in term {other_term})"
     if index != other_index:
         return f"{name}'s log is newer (it ends at revision {index}, and {other_name}'s at {other_index})"
+    if is_catching_up(lower) != is_catching_up(higher):
+        return f"their logs are equal, and {other_name} is still applying its log"
     if name != other_name:
         return f"their logs are equal, and the name {name} sorts after {other_name}"
     return "their logs and names are equal, so their ids break the tie"
@@ -331,9 +335,11 @@ def _difference(higher: Rank, lower: Rank) -> str:
 
 def _advantage(higher: Rank, lower: Rank) -> str:
     """A shorter form of `_difference`, for a terminal."""
-    if higher[:2] == lower[:2]:
-        return "because both have the same data and ties are broken by name"
-    return f"because {higher[2]} has newer data"
+    if higher[:2] != lower[:2]:
+        return f"because {higher[2].removeprefix(CATCHING_UP)} has newer data"
+    if is_catching_up(lower) != is_catching_up(higher):
+        return f"because {lower[2].removeprefix(CATCHING_UP)} is still catching up"
+    return "because both have the same data and ties are broken by name"
 
 
 def _why_no_vote(config: Configuration) -> str:

@@ -167,8 +167,7 @@ class Administration:
 
     def _lacks_majority(self, config: Configuration) -> bool:
         """Whether the voters of `config` that are alive and have caught up are fewer than a majority."""
-        progress = self._raft.progress
-        able = {id: health for id, health in self._autopilot.health().items() if progress[id].has_applied}
+        able = {id: health for id, health in self._autopilot.health().items() if health.has_applied}
         return failures_survived(config, self._identity.id, able, self._autopilot.timeouts) < 0
 
     def _change(self, config: Configuration, responder: Responder) -> None:

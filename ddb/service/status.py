@@ -136,6 +136,7 @@ class Status:
             "reached": member.id == self._identity.id or state.reaches(member.id),
             "spare": None,
             "alive": None,
+            "catching_up": None,
             "match": None,
             "last_heard": None,
             "stalled": member.id in state.stalled_members,
@@ -144,6 +145,7 @@ class Status:
             silent_s = health.silent_s if health else 0.0
             shown["spare"] = is_spare(member, health, timeouts)
             shown["alive"] = silent_s < timeouts.dead_after_s
+            shown["catching_up"] = bool(health and shown["alive"] and health.connected and not health.has_applied)
             shown["match"] = state.raft.progress[member.id].match if health else state.raft.durable
             shown["last_heard"] = round(silent_s, 3)
         return shown
@@ -153,7 +155,7 @@ class Status:
         state = self._state
         if not state.is_leader:
             return None
-        able = {id: health for id, health in self._autopilot.health().items() if not health.leaving}
+        able = {id: one for id, one in self._autopilot.health().items() if one.has_applied and not one.leaving}
         survived = failures_survived(state.raft.config, self._identity.id, able, self._autopilot.timeouts)
         own_failures = 1 if state.stalled or state.read_only else 0
         # Clients also need a node whose certificate they accept.

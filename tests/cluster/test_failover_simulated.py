@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from ddb.raft import Raft
+from ddb.tools.admin.cluster_status import View, status_lines
 from tests.support.healthy import Healthy, Writes
 from tests.support.partitions import SHAPES
 from tests.support.proving import few
@@ -57,6 +59,30 @@ def test_with_equal_logs_the_surviving_node_with_the_highest_name_wins_the_elect
         assert sim.next_leader(sim.first) == max(sim.running)
         sim.start(sim.first)
         sim.settle()
+
+
+@pytest.mark.parametrize("election", ["bully", "raft"])
+@pytest.mark.parametrize("seed", few(range(1, 7)))
+def test_a_node_that_is_still_applying_its_log_is_not_counted_on_and_does_not_lead(
+    monkeypatch: pytest.MonkeyPatch, election: str, seed: int
+) -> None:
+    sim = Healthy(election=election, seed=seed)
+    leader, (ready, slow) = sim.leader, sorted(sim.followers)
+    sim.fill(20)
+    sim.run(2.0)
+    sim.kill(slow)
+    monkeypatch.setattr(Raft, "has_more", property(lambda raft: raft.name != slow and raft.commit > raft._last_applied))
+    sim.start(slow)
+    sim.run(3.0)
+    status = sim.ask(leader, op="status")
+    assert status["survives"] == 0 and [one["name"] for one in status["members"] if one["catching_up"]] == [slow]
+    views = [View(name, name, sim.ask(name, op="status")) for name in sim.running]
+    assert [line.split()[0] for line in status_lines(views) if "follower, catching up" in line] == [slow]
+    sim.kill(leader)
+    assert sim.next_leader(leader) == ready
+    monkeypatch.undo()
+    sim.start(leader)
+    sim.wait(lambda: sim.node(ready).service.status.survives() == 1)
 
 
 def test_a_node_with_the_highest_name_but_an_older_log_neither_wins_nor_blocks_an_election() -> None:

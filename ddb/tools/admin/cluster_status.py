@@ -213,6 +213,12 @@ def survives(leader: View | None) -> int | None:
     return found if type(found) is int else None
 
 
+def catching_up(leader: View | None) -> list[str]:
+    """The names of the members that are running, but have not applied the log yet, as the `leader` reports it."""
+    members = (leader.status or {}).get("members") or () if leader else ()
+    return [member["name"] for member in members if member.get("catching_up")]
+
+
 def cuts(views: Sequence[View]) -> list[links.Cut]:
     """The missing connections between running members."""
     return links.cuts([view.status for view in views if view.status])
@@ -423,4 +429,5 @@ def _role(view: View, leader: View | None, colour: bool) -> str:
     members = (leader.status or {}).get("members") or () if leader else ()
     is_spare = any(m.get("spare") and m["id"] == status.get("id") for m in members)
     role = paint("spare" if is_spare else str(status["role"]), _BOLD_GREEN if view is leader else "", colour)
+    role += ", catching up" if view.name in catching_up(leader) else ""
     return role + (paint(", read-only", _RED, colour) if status.get("read_only") else "")

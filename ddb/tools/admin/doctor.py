@@ -145,6 +145,8 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
     if cluster_status.survives(cluster_status.leader_of(views)) == 0:
         if cluster_status.cuts(views):
             yield "The cluster cannot survive another failure. Make sure that all members can reach each other."
+        elif names := cluster_status.catching_up(cluster_status.leader_of(views)):
+            yield f"The cluster cannot survive another failure yet. Wait for {' and '.join(names)} to catch up."
         else:
             yield "The cluster cannot survive another failure. Run three nodes to survive one, or five to survive two."
 
