@@ -704,6 +704,7 @@ def test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix(tmp_p
         assert page.text("#past li:nth-child(2) small").endswith(", by app")
         db.call({"op": "user_allow", "name": "app", "allow": {folder: "r"}})
         page.wait_text("#doing", "View key (read-only)")
+        page.wait_text("#past", "+ later")  # the page loads the list again
         assert "You may not write this key." in page.text("#fields") and "Restore" not in page.text("#past")
         assert page.run("editor.value.readOnly && [...editor.querySelectorAll('.writes')].every((one) => one.disabled)")
         page.click("#past button")  # as if it were clicked before the page knew
