@@ -21,5 +21,11 @@ BREAKS = [
     Break('ddb.Lock(db, "a", 1, 30)', 'db.lock("a", 30)'),
     Break("--allow ddb/queue/mail/item/:rw", "--allow ddb/queue/mail/:rw"),
     Break("ddb status -o table", "ddb status -o csv"),
+    Break("ddb node --data-dir copy", "ddb node --data-dir copy --accept-outdated"),
+    Break("ddb restore", "ddb invite --cluster-of ID"),
+    Break("ddb mirror TARGET --force", "ddb mirror TARGET --restart"),
+    Break("ddb import old.jsonl", "ddb import old.jsonl --accept-inconsistent"),
+    Break("ddb import FILE", "ddb import FILE --resume"),
+    Break("ddb restore DIR/state.db", "ddb restore FILE"),
     Break("ddb sim --faults mute", "ddb sim --faults one-way"),
 ]
