@@ -985,13 +985,13 @@ def test_no_flipped_bit_is_served_before_a_store_was_verified(
     data, rows = healthy
     chance = random.Random(13)
     noticed_late = 0
-    for position in (8 * data.rindex(max(rows).encode()), *positions(data, chance, size(80, 200))):
+    for position in (8 * data.rindex(max(rows).encode()) + 4, *positions(data, chance, size(80, 200))):
         remove_files(path)
         path.write_bytes(flipped(data, position))
         missed = False
         try:
             with Store.open(path, verified_at_open_bytes_max=0) as target:
-                missed = target.count("key") != len(rows)  # a count compares no checksums
+                missed = target.count("key", "kez") != len(rows)  # a count compares no checksums
                 for key in rows:
                     row = target.row(key)
                     assert row is None or row == rows[key], position
