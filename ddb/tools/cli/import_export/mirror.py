@@ -54,6 +54,8 @@ PAUSE_MAX_S: Final = 5.0
 # Save the position this often even if no mirrored key changes. Other keys still advance the source's revision, and a
 # position older than its history would force a full copy.
 SAVED_EVERY_S: Final = 60.0
+CHECK_EVERY_S: Final = 1.0  # a watch stays silent if the source has gone back in time
+WENT_BACK: Final = "The source went back to older data."
 
 Op = dict[str, Any]
 
@@ -71,7 +73,7 @@ class NewSource(DdbError):
     def __init__(self, why: str) -> None:
         super().__init__(
             f"{why} The mirror is stopping, because the copy may be all that is left of the old data. To replace the "
-            "copy with the source's current keys, run the mirror once with --restart."
+            "copy with the source's current keys, run the mirror once with --restart --force."
         )
 
 
@@ -110,7 +112,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
     resume from any machine. Starting a second mirror of the same keys stops the first.
 
     If the source is replaced by another cluster, such as an empty or a restored one, the mirror stops and leaves the
-    copy as it is. To follow the new source, run it once with --restart.
+    copy as it is. To follow the new source, run it once with --restart --force.
     """
     with (
         connect(
@@ -130,6 +132,8 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
                 complain(sentence)
 
         work = Mirror(client, target, args.prefix or "", args.into, say, progress.show)
+        if not args.restart:
+            work.expect_own_copy()
         if not args.force and (count := work.keys_in_the_way()):
             raise UsageError(
                 f"The copy would replace or delete {plural(count, 'existing key')}. Add --force to proceed."
@@ -169,17 +173,22 @@ class Mirror:
         self._run_id = secrets.token_hex(8)
         self._rev = 0  # the revision of the position's key in the target, as last read or written
         self._last: dict[str, Any] = {}  # the fields of that stored position
-        # The keys of all positions for this place in the target, the latest first. Each belongs to another source.
+        # The target has a position for each source that was copied to this place. These are their keys, latest first.
         self._positions = [
             item.key
             for item in sorted(target.scan_all(POSITIONS), key=lambda item: -item.rev)
             if isinstance(item.value, dict) and f"{item.value.get('into')}{item.value.get('prefix')}" == into + prefix
         ]
 
+    def expect_own_copy(self) -> None:
+        """Raise NewSource if the copy in the target was last written from another source."""
+        if self._positions[:1] not in ([], [self._key]):
+            raise NewSource("The copy in the target was made from another source.")
+
     def keys_in_the_way(self) -> int:
-        """Count the keys in the target that a new mirror would overwrite or delete. Returns 0 if a mirror has run
-        before, because the keys there are then its copy."""
-        if self._positions:
+        """Count the keys in the target that a new mirror would overwrite or delete. Returns 0 if this mirror has run
+        before, because the keys there are then its own copy."""
+        if self._key in self._positions:
             return 0
         place = self._into + self._prefix
         position_keys = self._target.count(prefix=POSITIONS) if POSITIONS.startswith(place) else 0
@@ -211,6 +220,7 @@ class Mirror:
                 pause_s = 0.1
                 self._follow(position)
             except Compacted as error:
+                self._expect_same_source()
                 rev = position.rev if position else 0
                 self._say(f"The source no longer has the changes since revision {rev}: {error.message}")
                 self._say("Copying everything again.")
@@ -226,15 +236,15 @@ class Mirror:
     def _take_over(self, anew: bool) -> Position | None:
         """Write the position, so that an older mirror's next write fails, and it stops. Returns where to resume."""
         others = [key for key in self._positions if key != self._key]
-        if not anew and others and others[0] == self._positions[0]:
-            raise NewSource("The copy in the target was made from another source.")
         while True:
             position = self._read()
             with contextlib.suppress(Overtaken):  # an older mirror wrote between our read and our write, so try again
                 if anew and self._positions:
-                    self._step([{"op": "delete", "key": key} for key in others], {"rev": None})
+                    self._step([{"op": "delete", "key": key} for key in others], {"rev": None, "went_back": False})
                     self._changes = 0
                     return None
+                if self._last.get("went_back"):
+                    raise NewSource(WENT_BACK)
                 if position is not None:
                     self._write([], position)
                 return position
@@ -308,7 +318,8 @@ class Mirror:
         """Replay all of the source's changes after `position` in the target, and return the new position."""
         for page in history_pages(self._source, {"from": position.rev + 1, "prefix": self._prefix}):
             if page["rev"] < position.rev:
-                raise NewSource(f"The source is back at revision {page['rev']}, but the copy has {position.rev}.")
+                self._step([], {"went_back": True})  # later, the source will have other writes at those revisions
+                raise NewSource(WENT_BACK)
             if not page["changes"] and page["rev"] == position.rev:
                 return position
             for ops, rev in self._revisions(page["changes"]):
@@ -345,7 +356,7 @@ class Mirror:
         self._say(f"Following from revision {position.rev}.")
         with self._source.watch(prefix=self._prefix, from_rev=position.rev + 1) as watch:
             while True:
-                if watch.wait(SAVED_EVERY_S) is not None:
+                if watch.wait(CHECK_EVERY_S) is not None:
                     # Discard the events, because `_catch_up` reads the changes from the history.
                     while watch.wait(0.0) is not None:
                         pass
@@ -364,7 +375,7 @@ class Mirror:
         rev, after = item.value.get("rev"), item.value.get("after")
         if not isinstance(rev, int) or not (after is None or isinstance(after, str)):
             return None
-        self._last = {"rev": rev, "after": after, "by": item.value.get("by")}
+        self._last = {"rev": rev, "after": after, "by": item.value.get("by"), "went_back": item.value.get("went_back")}
         return Position(rev, after)
 
     def _write(self, ops: Iterable[Op], position: Position) -> None:

@@ -367,8 +367,9 @@ def test_a_new_source_stops_the_mirror_until_it_is_restarted(target: Client, tmp
                 process.kill()
         assert process.returncode == 1 and b"--restart" in said
         assert ddb(node.address, *command).returncode == 1
+        assert ddb(node.address, "mirror", target.servers[0], "--restart").returncode == 2
         assert rows(target) == {"precious": 1}
-        for words in (["--restart"], []):
+        for words in (["--restart", "--force"], []):
             assert ddb(node.address, "mirror", target.servers[0], "--once", *words).returncode == 0
             assert rows(target) == {f"k{number}": number for number in range(new_keys)}
         assert target.count(POSITIONS) == 1
@@ -377,7 +378,12 @@ def test_a_new_source_stops_the_mirror_until_it_is_restarted(target: Client, tmp
 def test_a_source_that_went_back_in_time_stops_the_mirror(source: Client, target: Client) -> None:
     mirrored(source, target)
     (position,) = target.scan(POSITIONS)
-    target.put(position.key, position.value | {"rev": position.value["rev"] + 1000})
-    with pytest.raises(mirror.NewSource, match="is back at revision"):
-        mirrored(source, target)
-    mirrored(source, target, anew=True)
+    target.put(position.key, position.value | {"rev": position.value["rev"] + 3})
+    for _ in range(2):  # also once the source has passed that revision
+        with pytest.raises(mirror.NewSource, match="went back"):
+            mirrored(source, target)
+        for number in range(5):
+            source.put(f"k{number}", number)
+    for anew in (True, False):
+        mirrored(source, target, anew=anew)
+        assert rows(target) == rows(source)
