@@ -163,7 +163,7 @@ class Exporter:
                 else:
                     self._from_rev = page["rev"]
                     about = {"version": VERSION, "cluster": self._cluster, "from": page["rev"], "range": self._range}
-                    self._write(out, [_line({MARK: "export", **about, "consistent": True})], about_keys=False)
+                    self._write(out, [_line({MARK: "export", **about})], about_keys=False)
                 rev = page["rev"]
                 self._write(out, [_copied(item) for item in page["items"] if not is_held(item["key"])])
                 rate = (sums.keys - before) / max(time.monotonic() - began_at, 1e-9)

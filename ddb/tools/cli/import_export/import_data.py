@@ -21,13 +21,14 @@ import os
 import re
 import sys
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
 from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import ROOT, replaced_log
-from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
+from ddb.errors import BadRequest, Compacted, DdbError, TooLarge
 from ddb.protocol.queue_keys import QUEUES
 from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say_verbatim
@@ -59,7 +60,7 @@ SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, sinc
     Argument("--state PATH", "save progress in this file (default: FILE.import)", Path),
     Argument("--restart", "start over instead of resuming"),
     Argument("--resume", "resume even if keys that were already imported have changed since"),
-    Argument("--accept-inconsistent", "import an old export although it is not a consistent snapshot"),
+    Argument("--accept-inconsistent", "import an export even if it is truncated, edited or inconsistent"),
     QUIET,
     examples=(
         "ddb import all.jsonl",
@@ -87,7 +88,7 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     values without overwriting the current ones, add --into.
 
     With JSON lines, the import stops at the first invalid line and reports it; earlier lines remain imported. Any other
-    file is validated in full before anything is stored.
+    file is validated in full before anything is stored, and so is an export's checksum, unless it comes through a pipe.
 
     If interrupted, run the same command again to resume. If imported keys may have changed meanwhile, you must choose
     --restart or --resume. Progress is saved in FILE.import until the import completes. An import from standard input
@@ -208,7 +209,9 @@ class Importer:
         self._show = show
         self._restart = restart
         self._must_resume = resume
-        cluster = str(client.status().get("cluster"))
+        status = client.status()
+        cluster = str(status.get("cluster"))
+        self._allowed: Iterable[str] = status.get("allow", [""])  # the prefixes to which the user has rights
         self._identity = {"cluster": cluster, "into": source.into, "format": source.form, "prefix": source.prefix}
         self._done = Place()
         self._rev = 0  # the revision of the latest batch
@@ -335,24 +338,28 @@ class Importer:
             )
         where = f"{source.unit} {place.lines:,}"
         if touched or changed is None:
-            how = f"have been changed or deleted since, such as {touched[0]!r}" if touched else "may have changed since"
+            why = "the history no longer shows whether its keys are still there"
+            if touched:
+                why = f"keys that it stored have been changed or deleted since, such as {touched[0]!r}"
             raise UsageError(
-                f"An earlier import stopped after {where}, and keys that it stored {how}. To import everything again, "
-                "add --restart. To import only the rest, add --resume."
+                f"An earlier import stopped after {where}, and {why}. To import everything again, add --restart. To "
+                "import only the rest, add --resume."
             )
         self._done, self._rev = place, rev
         complain(f"Resuming after {where}. To start over, add --restart.")
 
     def _changed_since(self, rev: int, session: int) -> set[str] | None:
         """The keys that somebody other than `session` has changed after `rev`, or None if the history doesn't say."""
-        fields = {"prefix": self._source.into + self._source.prefix, "from": rev + 1}
+        own = self._source.into + self._source.prefix
         changed: set[str] = set()
         try:
-            for page in history_pages(self._client, fields, timeout_s=self._patience_s):
-                if page["rev"] < rev:  # the cluster has lost writes
-                    return None
-                changed.update(change["key"] for change in page["changes"] if change.get("client") != session)
-        except Compacted, Forbidden:
+            for prefix in {max(one, own) for one in self._allowed if one.startswith(own) or own.startswith(one)}:
+                fields = {"prefix": prefix, "from": rev + 1}
+                for page in history_pages(self._client, fields, timeout_s=self._patience_s):
+                    if page["rev"] < rev:  # the cluster has lost writes
+                        return None
+                    changed.update(change["key"] for change in page["changes"] if change.get("client") != session)
+        except Compacted:
             return None
         return changed
 

@@ -32,9 +32,7 @@ lazy from ddb.tools.cli.import_export.import_formats.backup_files import Backup
 
 SQLITE: Final = b"SQLite format 3\0"  # a backup begins with these bytes
 WHOLE_BYTES_MAX: Final = 256 << 20  # a larger file is refused, unless it has one record per line and can be streamed
-INCONSISTENT: Final = (
-    "is not a consistent snapshot, and may hold half of a transaction. To accept that, add --accept-inconsistent."
-)
+ACCEPT: Final = "It may hold half of a transaction. To accept that, add --accept-inconsistent."
 BLANK_BYTES_MAX: Final = 1 << 20  # of empty lines among the first ones, which stay in memory until the format is known
 
 
@@ -56,7 +54,7 @@ class Source:
         self.has_keys = False  # whether a key with `prefix` was found so far
         self.name = "standard input" if name == "-" else name
         self.place = Place()
-        self.accepts_inconsistent = False  # whether an export may be one that is not a consistent snapshot
+        self.accepts_inconsistent = False  # whether an export may have a `fault` (ExportCheck)
         self._path = name if name != "-" and Path(name).is_file() else None
         self._export = ExportCheck()
         self._document: Document | None = None
@@ -101,29 +99,30 @@ class Source:
 
     @property
     def export_problem(self) -> str:
-        """A message if the input is an export that was cut off or modified, and otherwise an empty string. Valid only
+        """A message if the input is an export that is not a whole snapshot, and otherwise an empty string. Valid only
         after the last line has been read."""
-        if self._export.is_inconsistent and not self.accepts_inconsistent:
-            return f"{self.name} {INCONSISTENT} Its keys were read all the same, because only its last line says so."
-        return f"{self.name} {fault}" if (fault := self._export.fault()) else ""
+        fault = "" if self.accepts_inconsistent else self._export.fault()
+        return fault and f"{self.name} {fault} {ACCEPT}"
 
     def span(self, first: int, last: int) -> str:
         """Describe a part of the input for an error message, such as `all.jsonl:1-1000`."""
         return f"{self.name}:{first}-{last}" if self.unit == "line" else f"{self.name}, keys {first} to {last}"
 
     def _expect_consistent(self) -> None:
-        """Read the whole file once, if it can be read twice. Raises UsageError if it is an inconsistent export."""
+        """Read the whole file once, if it can be read twice. Raises UsageError if it has an `export_problem`."""
         path, self._path = self._path, None
         if path is None or self.accepts_inconsistent:
             return
         with open(path, "rb") as stream:
             ahead = Source(stream, path, form=self.form)
             while (line := ahead._next()) is not None:
+                record = {}
                 if not line.startswith(b'{"key":'):  # decode only the export's metadata lines, for speed
                     with contextlib.suppress(BadRequest):
-                        ahead._export.add(line, export_data.decoded(line))
-        if ahead._export.is_inconsistent:
-            raise UsageError(f"{self.name} {INCONSISTENT}")
+                        record = export_data.decoded(line)
+                ahead._export.add(line, record)
+        if ahead.export_problem:
+            raise UsageError(ahead.export_problem)
 
     def lines(self, until: float = math.inf) -> Iterator[tuple[dict[str, Any], bytes]]:
         """Yield each line that has a key with `prefix`, both decoded and as bytes, up to the byte `until`. Raises
@@ -142,10 +141,9 @@ class Source:
             except (BadRequest, Refused) as error:
                 has_comment = json_files.has_comment(line.decode(errors="replace"))
                 raise self._error(json_files.NO_COMMENTS if has_comment else error.message, self.place.lines) from None
-            # Exports of 5.9.0 and earlier say only in their last line whether they are consistent.
-            if record.get(MARK) == "export" and "key" not in record and "consistent" not in record:
-                self._expect_consistent()
             self._export.add(line, record)
+            if self._path and self._export.has_begun:
+                self._expect_consistent()
             if "key" in record and record["key"].startswith(self.prefix, len(self.into)):
                 self.has_keys = True
                 # The caller sizes its batches by the line. A value that was decoded from base64 may be longer as JSON,
@@ -241,13 +239,13 @@ def _bare(line: bytes) -> bytes:
 
 
 class ExportCheck:
-    """Checks that an export is complete and unchanged. If several exports were joined with `cat`, each is checked
-    against its own checksum."""
+    """Checks that an export is complete, unchanged and consistent. If several exports were joined with `cat`, each is
+    checked against its own checksum."""
 
     def __init__(self) -> None:
         self.has_begun = False
         self.is_open = False
-        self.is_inconsistent = False
+        self._is_inconsistent = False  # only exports of 5.9.0 and earlier say so
         self._is_changed = False
         self._crc = 0
 
@@ -258,7 +256,7 @@ class ExportCheck:
             self.has_begun, self.is_open, self._crc = True, True, 0
         elif mark == "end":
             self.is_open = False
-            self.is_inconsistent |= record.get("consistent") is False
+            self._is_inconsistent |= record.get("consistent") is False
             self._is_changed |= record["crc32"] != self._crc
         if line:
             self._crc = zlib.crc32(b"\n", zlib.crc32(line, self._crc))
@@ -267,4 +265,6 @@ class ExportCheck:
         """After the last line, describe what is wrong in words that follow the file's name. Empty if nothing is."""
         if self.is_open:
             return "is incomplete: its last line is missing, so the export was truncated."
+        if self._is_inconsistent:
+            return "is not a consistent snapshot."
         return "has changed since it was exported: its checksum does not match." if self._is_changed else ""

@@ -294,17 +294,33 @@ def test_import_reports_a_truncated_or_modified_export(source: Client, target: C
         source.put(f"k{n}", n)
     run_raw(source, "export", str(file))
     lines = file.read_bytes().splitlines(keepends=True)
-    file.write_bytes(b"".join(lines[:-1]))
-    ran = run_raw(target, "import", str(file))
-    assert ran.returncode == 1 and b"is incomplete: its last line is missing" in ran.stderr
-    file.write_bytes(b"".join([*lines[:2], *lines[3:]]))
-    ran = run_raw(target, "import", str(file))
-    assert ran.returncode == 1 and b"has changed since it was exported" in ran.stderr
-    file.write_bytes(b"".join([*lines, *lines[:2], b"nonsense\n"]))  # cat one two
-    assert run_raw(target, "import", str(file)).returncode == 2
+    for faulty, why in (
+        (lines[:-1], b"is incomplete: its last line is missing"),
+        ([*lines[:2], *lines[3:]], b"has changed since it was exported"),
+        ([*lines, *lines[:2]], b"is incomplete"),  # cat one two
+    ):
+        file.write_bytes(b"".join(faulty))
+        ran = run_raw(target, "import", str(file))
+        assert ran.returncode == 2 and why in ran.stderr and rows(target) == {}
+    ran = run_raw(target, "import", "-", stdin=file.read_bytes())
+    assert ran.returncode == 1 and b"is incomplete" in ran.stderr
+    assert run_raw(target, "import", str(file), "--accept-inconsistent").returncode == 0
     file.write_bytes(b"".join(lines + lines))
-    ran = run_raw(target, "import", str(file))
-    assert ran.returncode == 0 and b"Resuming after line 7" in ran.stderr
+    assert run_raw(target, "import", str(file)).returncode == 0 and rows(target) == rows(source)
+
+
+@pytest.mark.slow
+def test_a_user_with_rights_to_one_folder_can_resume_an_import(tmp_path: Path) -> None:
+    file, credentials = tmp_path / "in", str(tmp_path / "app.ddb")
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        admin = ("--credentials", str(cluster.registry.directory / "admin.ddb"))
+        added = processes.ddb(cluster.addresses, *admin, "user", "add", "app", "--allow", "app/:rw", "--file", credentials)
+        assert added.returncode == 0
+        for rest, code in ((b"nonsense\n", 2), (export_data.put("app/2", 2), 0)):
+            file.write_bytes(export_data.put("app/1", 1) + rest)
+            ran = processes.ddb(cluster.addresses, "--credentials", credentials, "import", str(file))
+            assert ran.returncode == code
+        assert "Resuming after line 1" in ran.stderr
 
 
 def test_a_file_that_is_there_is_not_overwritten(source: Client, tmp_path: Path) -> None:
