@@ -48,7 +48,7 @@ from ddb.protocol.host_port import format_address, parse_address
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.service.handlers import NodeService
-from ddb.storage.data_directory import DataDirectory
+from ddb.storage.data_directory import RESTORING, DataDirectory
 from ddb.util.terminal import AWAITED, DETAIL, plainly
 
 log = logging.getLogger("ddb.node")
@@ -85,6 +85,11 @@ class Node:
         started_at = self.loop.now()
         data = DataDirectory(settings.data_dir, system.disk, system.new_id, settings.ballast_bytes)
         opened.callback(data.close)
+        if data.identity.founding == RESTORING:
+            raise StartupError(
+                f"A restore into {data.path} did not finish. Run `ddb restore` again, or remove that directory to "
+                "start without data."
+            )
         advertising = Advertising(settings, data, system)
         if advertising.needs_certificate and not data.identity.born:
             # A failed join must leave no log behind, and a wrong --host or --port must not use up the code.

@@ -44,8 +44,8 @@ FORMAT: Final = 2  # the version of the directory's layout and files
 # identity.json lists the ids of this many of the node's latest starts (runs of its process), and drops older ones.
 STARTS_MAX: Final = 50
 RESTORING: Final = {"restoring": True}
-"""The value of `Identity.founding` while `ddb restore` writes the snapshot. If a starting node finds this value, the
-restore was interrupted, and the unfinished snapshot is removed."""
+"""The value of `Identity.founding` while `ddb restore` writes the snapshot. If the restore fails, the value stays, so
+that no node takes the directory for a new one. The unfinished snapshot is removed."""
 START_ANEW: Final = (
     "Restore that file. Alternatively, if the other members have a majority without this node, move the whole "
     "directory aside and restart the node to join as a new member."
@@ -263,7 +263,6 @@ class DataDirectory:
         """Remove the snapshot that an unfinished `ddb restore` has written."""
         remove_database(self._disk, self.store_path)
         fsync_directory(self._disk, self.path)
-        self.change(founding=None)
 
     def close(self) -> None:
         """Unlock the directory, so that another process can use it."""

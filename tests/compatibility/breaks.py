@@ -23,7 +23,7 @@ BREAKS = [
     Break("ddb status -o table", "ddb status -o csv"),
     Break("ddb node --data-dir copy", "ddb node --data-dir copy --accept-outdated"),
     Break("ddb restore", "ddb invite --cluster-of ID"),
-    Break("ddb mirror TARGET --force", "ddb mirror TARGET --restart"),
+    Break("ddb mirror TARGET --force", "ddb mirror TARGET --force --restart"),
     Break("ddb import old.jsonl", "ddb import old.jsonl --accept-inconsistent"),
     Break("ddb import FILE", "ddb import FILE --resume"),
     Break("ddb restore DIR/state.db", "ddb restore FILE"),

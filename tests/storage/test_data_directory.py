@@ -322,10 +322,10 @@ def test_set_aside_folders_are_listed_oldest_first_with_their_reasons(tmp_path):
         ]
 
 
-def test_startup_durably_deletes_a_half_restored_snapshot_before_updating_the_identity(disk, data):
+def test_startup_durably_deletes_a_half_restored_snapshot_and_keeps_the_mark(disk, data):
     data.change(founding=RESTORING)
     disk.put(data.store_path, b"data")
     data.close()
     places = watch_durable_data(disk)
     DataDirectory(SIMULATED, disk)
-    assert saved_identity(disk).founding is None and not any(places)
+    assert saved_identity(disk).founding == RESTORING and not any(places)

@@ -15,6 +15,9 @@ from unittest.mock import MagicMock
 import pytest
 
 from ddb import connect
+from ddb.config import NodeSettings
+from ddb.errors import StartupError
+from ddb.node import Node
 from ddb.protocol.messages import Configuration
 from ddb.tools.admin import recovery
 from ddb.tools.cli import main
@@ -68,6 +71,8 @@ def test_invalid_backup_restore_and_recover_commands_print_an_error_and_change_n
             said = capsys.readouterr().err
             assert sentence in said and "Traceback" not in said, (words, said)
         assert Path("notes.txt").read_text() == "buy milk"
+        with pytest.raises(StartupError, match="A restore into empty did not finish"):
+            Node(NodeSettings(Path("empty"), port=0))
         assert main.main(["restore", "good.db", "--data-dir", "empty"]) == 0
 
 
