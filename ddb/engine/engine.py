@@ -21,7 +21,7 @@ from ddb.engine.idleness import Idleness
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.missing_files import MissingFiles
-from ddb.engine.outdated_copy import record_start, record_stop
+from ddb.engine.outdated_copy import record_progress, record_start, record_stop
 from ddb.engine.purge import Purger
 from ddb.engine.scrub import Scrubber
 from ddb.engine.snapshot_transfer import SnapshotTransfer
@@ -70,6 +70,8 @@ class Engine:
         self.has_stopped_in_order = False  # if not, the state in memory may be half changed
         reasons = data.reasons_set_aside()
         self._losses = {folder: why for folder, why in reasons.items() if why.startswith((LOST, WIPED))}
+        self._data = data
+        self._recorded = (0, 0.0)  # the log's last index at the latest `record_progress`, and the time
         self._ballast = data.ballast
         self._settings = settings
         self._system = system
@@ -100,7 +102,7 @@ class Engine:
         data.expect_log()
         self.log = Log(data.log_path, disk=disk, segment_bytes_max=self._settings.segment_bytes_max)
         opened.callback(self.log.close)
-        record_start(data, self.log, self._system, self._settings.accept_outdated)
+        record_start(data, self.log, self._system, self._settings)
         opened.callback(record_stop, data, self.log, disk)
         try:
             self.store = Store.open(data.store_path, disk=disk, cache_bytes_max=self._settings.cache_bytes_max)
@@ -252,6 +254,9 @@ class Engine:
     def tick(self, now: float) -> None:
         """Let each part do its timed work, such as heartbeats, lease expiry and checkpoints. The node calls this every
         `Timing.tick_s`, and less often while it is idle."""
+        if self.log.last[0] != self._recorded[0] and now >= self._recorded[1] + 1.0:
+            self._recorded = self.log.last[0], now
+            record_progress(self._data, self._system.disk)
         self.replica.tick(now)
         self.lease_expiry.tick(now)
         self.key_expiry.tick(now)

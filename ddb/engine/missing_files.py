@@ -5,8 +5,7 @@ for its files every second. If one is missing, the node stops in the orderly way
 files again (storage/rescue.py), and the process goes on with a new node. Files without data cause no stop.
 
 A directory that has lost *all* its files may have been wiped on purpose. Then the data goes into a `set-aside-…`
-folder, the process ends, and the next start is that of an empty node. If a copy has taken the place of the files, see
-outdated_copy.py.
+folder, and the process ends. outdated_copy.py decides whether the next start may ignore that folder.
 
 Invariants:
 - Files are copied only after all writers have ended, so the copies have every acknowledged write.
@@ -230,7 +229,7 @@ class MissingFiles:
         wait_for_space(folder, partial(self._disk.make_directory, folder.resolve()))
         self._contents["why.txt"] = f"{WIPED}\n".encode()
         self._write_to(folder)
-        way_back = "To restore the saved data, move its files up one level, replacing any existing log and state.db*."
+        way_back = "To restore it, delete everything beside that folder, and move its files up one level."
         log.critical("%s The data was saved in %s. Earlier copies may be missing writes. %s", WIPED, folder, way_back)
 
     def _write_to(self, folder: Path) -> None:

@@ -7,7 +7,8 @@ look just like the files that a crash leaves. So each run of a node keeps a *rec
 - At its stop, the node records where its log ends.
 
 If the record doesn't fit the directory, the data counts as outdated, and cluster/incarnations.py keeps the node out of
-its cluster. A snapshot of a whole disk keeps its inodes, and so goes unnoticed here.
+its cluster. A snapshot of a whole disk keeps its inodes, and so goes unnoticed here. So does a copy that `cp` writes
+into the files of a crashed node.
 
 Invariants:
 - A crash, a power cut, a rename, and a complete copy of a stopped node never count as outdated.
@@ -22,6 +23,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, Final
 
+from ddb.config import NodeSettings
 from ddb.errors import DdbError
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.phrases import WIPED
@@ -34,14 +36,15 @@ RUNNING: Final = "running"
 Record = dict[str, Any]
 
 
-def record_start(data: DataDirectory, log: Log, system: OperatingSystem, accept_outdated: bool) -> None:
+def record_start(data: DataDirectory, log: Log, system: OperatingSystem, settings: NodeSettings) -> None:
     """Record that a node runs on `data`, or else that the data is outdated."""
     identity = data.identity
     start = identity.starts[-1]
     record = _record_of(identity)
-    data.why_outdated = _why_outdated(data, record, log, system) or record.get("why", "")
+    will_found = identity.cluster is None and settings.registry is None
+    data.why_outdated = _why_outdated(data, record, log, system, will_found) or record.get("why", "")
     missing = identity.missing or (start if data.why_outdated else None)
-    if data.why_outdated and not accept_outdated:
+    if data.why_outdated and not settings.accept_outdated:
         data.change(born=record | {"why": data.why_outdated}, missing=missing)  # a reboot would erase the evidence
         return
     disk = system.disk
@@ -49,6 +52,12 @@ def record_start(data: DataDirectory, log: Log, system: OperatingSystem, accept_
     host, boot = system.host_and_boot()
     place = {"path": str(data.path.absolute()), "inode": disk.inode(data.path / RUNNING), "host": host, "boot": boot}
     data.change(born={"start": start, **place}, missing=missing)
+
+
+def record_progress(data: DataDirectory, disk: Disk) -> None:
+    """Give `running` a new time. If rsync later puts a copy back, it replaces that file instead of skipping it."""
+    with contextlib.suppress(OSError):
+        disk.touch(data.path / RUNNING)
 
 
 def record_stop(data: DataDirectory, log: Log, disk: Disk) -> None:
@@ -63,16 +72,17 @@ def record_stop(data: DataDirectory, log: Log, disk: Disk) -> None:
             remove_if_there(disk, data.path / RUNNING)
 
 
-def _why_outdated(data: DataDirectory, record: Record, log: Log, system: OperatingSystem) -> str:
-    """Why the directory may lack writes that its node has acknowledged, or ""."""
+def _why_outdated(data: DataDirectory, record: Record, log: Log, system: OperatingSystem, will_found: bool) -> str:
+    """Why the directory may lack writes that its node has acknowledged, or "". `will_found` says that the node is
+    about to create an empty database."""
     path = data.path
     original = Path(record.get("path", path))
-    for folder, saved in _saved_later(data.identity, record, [path, original], system.disk):
+    for folder, saved in _saved_later(data.identity, record, [path, original], system.disk, will_found):
         if "end" in saved and saved["end"] <= _end_of(log):
             return ""
         return (
-            f"The data in {path} is an older copy. The directory was moved or replaced while the node was running, and "
-            f"the node saved its newer data in {folder}. To use that, stop the node and run `{_swap(path, folder)}`."
+            f"The data in {path} is outdated. The directory was moved, deleted or replaced while its node was running, "
+            f"and the node saved its data in {folder}. To use that, stop the node and run `{_swap(path, folder)}`."
         )
     if record.get("end", []) > _end_of(log):
         return (
@@ -92,9 +102,11 @@ def _why_outdated(data: DataDirectory, record: Record, log: Log, system: Operati
     )
 
 
-def _saved_later(own: Identity, record: Record, places: list[Path], disk: Disk) -> list[tuple[Path, Record]]:
+def _saved_later(
+    own: Identity, record: Record, places: list[Path], disk: Disk, is_new: bool
+) -> list[tuple[Path, Record]]:
     """The folders in `places` where this node saved its data when it lost its directory (missing_files.py), each with
-    its record. A folder doesn't count if the node has run on this directory since."""
+    its record. A folder doesn't count if the node has run on this directory since. All count if the node `is_new`."""
     found = []
     *earlier, _ = own.starts
     last_run = record.get("start", earlier[-1] if earlier else None)
@@ -106,7 +118,7 @@ def _saved_later(own: Identity, record: Record, places: list[Path], disk: Disk) 
             with contextlib.suppress(OSError, DdbError):  # the operator may have emptied the folder
                 saved = read_identity(folder, disk, new_id=str)
                 is_wiped = read_file(disk, folder / "why.txt").startswith(WIPED.encode())
-                if is_wiped and last_run in saved.starts:
+                if is_wiped and (is_new or last_run in saved.starts):
                     found.append((folder, _record_of(saved)))
     return found
 

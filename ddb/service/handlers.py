@@ -178,6 +178,8 @@ class NodeService:
         operation, fields, begin = known
         responder.tally = self._answered[op]
         if self._is_leaving:
+            if self._identity.data.identity.missing:
+                raise ShuttingDown("This node's data is outdated; use another node. Its log says what to do.")
             raise ShuttingDown("This node is shutting down; use another node.")
         if self._fence.is_active and not self._fence.admits(request, responder, self.request):
             return

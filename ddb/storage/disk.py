@@ -144,6 +144,10 @@ class Disk:
                 return sum(1 + len(files) for _, _, files in os.walk(path))
         return 0
 
+    def touch(self, path: Path) -> None:
+        """Set the modification time of the file at `path` to the present."""
+        os.utime(path)
+
     def rename(self, old: Path, new: Path) -> None:
         """Rename `old` to `new`, replacing any file of that name."""
         os.rename(old, new)

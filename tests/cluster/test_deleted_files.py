@@ -153,8 +153,11 @@ def test_a_node_whose_directory_is_wiped_saves_its_data_to_a_set_aside_folder_an
         assert node.wait_ended() == 1
         (folder,) = node.directory.iterdir()
         assert f"saved in {folder}" in node.log and not folder.stat().st_mode & 0o077
+        assert str(folder) in refusal_of(node)
+        node.flags = ["--accept-outdated"]
         node.start()
         wait_leading(node)
+        node.flags = []
         assert warns(node, str(folder)) and not node.ask(op="scan")["items"]
         node.term()
         subprocess.run(["sh", "-ec", "rm -r log state.db*; mv set-aside-*/* ."], cwd=node.directory, check=True)
@@ -186,7 +189,7 @@ def move_to_another_disk(node: NodeServer, meanwhile: Callable[[], object], link
 
 def refusal_of(node: NodeServer) -> str:
     node.spawn()
-    assert node.wait_ended() == 1 and "is an older copy" in node.log
+    assert node.wait_ended() == 1 and "the node saved its data in" in node.log
     return node.log
 
 
@@ -233,6 +236,16 @@ def test_the_newest_data_is_recovered_if_a_moved_directory_is_symlinked_after_th
         node.spawn()
         assert node.wait_ended() == 1 and f"{saved.name}. Move that folder into the new directory" in node.log
         happen(node, f"mv {saved.name} ../moved; cd ..; rm -r {node.name}; ln -s moved {node.name}")
+        subprocess.run(["sh", "-c", refusal_of(node).split("`")[1]], check=True)
+        writes.check_after_restart()
+
+
+@pytest.mark.slow
+def test_a_lone_node_does_not_start_empty_where_its_directory_was(tmp_path: Path) -> None:
+    with node_alone(tmp_path) as node:
+        writes = Writes(node)
+        move_to_another_disk(node, writes.put, links=False)
+        refusal_of(node)
         subprocess.run(["sh", "-c", refusal_of(node).split("`")[1]], check=True)
         writes.check_after_restart()
 

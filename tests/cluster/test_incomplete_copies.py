@@ -84,7 +84,8 @@ def test_a_cluster_on_copies_waits_for_the_operator(tmp_path):
             node.term()
             bring_back(node, copy)
         for node in cluster.nodes:
-            node.spawn()
+            node.start()
+            assert "data is outdated" in node.ask(op="status")["message"]
         for node in cluster.nodes:
             assert node.wait_ended() == 1 and "--accept-outdated" in node.log and "running for leader" not in node.log
         for node in cluster.nodes:
@@ -108,12 +109,29 @@ def test_a_moved_cluster_gets_all_its_writes_back_with_the_printed_commands(tmp_
         assert [node.wait_ended() for node in cluster.nodes] == [1, 1, 1]
         for node, node.directory in zip(cluster.nodes, copies, strict=True):
             node.start()
-            wait(lambda node=node: "is an older copy" in node.log)
+            wait(lambda node=node: "the node saved its data in" in node.log)
             node.term()
             subprocess.run(["sh", "-c", node.log.rpartition("stop the node and run `")[2].split("`")[0]], check=True)
         for node in cluster.nodes:
             node.start()
         assert keys_of(cluster.leader()) == {"before", "after"}
+
+
+@pytest.mark.slow
+def test_a_copy_that_replaces_only_the_changed_files_of_a_crashed_node_is_refused(tmp_path):
+    """As rsync does."""
+    with node_alone(tmp_path) as node:
+        copy = copy_of(node)
+
+        def differs(path):
+            return int(path.stat().st_mtime) != int((node.directory / path.relative_to(copy)).stat().st_mtime)
+
+        wait(lambda: put(node, "after") or differs(copy / "running"))
+        node.kill()
+        for path in [path for path in copy.rglob("*") if path.is_file() and differs(path)]:
+            path.replace(node.directory / path.relative_to(copy))
+        node.spawn()
+        assert node.wait_ended() == 1 and "was copied while its node was running" in node.log
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from ddb.config import NodeSettings
 from ddb.engine.outdated_copy import record_start, record_stop
 from ddb.protocol.phrases import WIPED
 from ddb.storage.data_directory import DataDirectory
@@ -18,9 +19,9 @@ from tests.support.log_batches import batch
 @contextmanager
 def running(path, boot=("host", "boot"), accept=False, crashes=False, writes=1):
     """Open `path` as a node does. Unless the data is outdated, append to the log when the block ends."""
-    disk = QuickDisk()
+    disk, settings = QuickDisk(), NodeSettings(path, ("registry", 1), accept_outdated=accept)
     with closing(DataDirectory(path, disk, ballast_bytes=0)) as data, Log(data.log_path, disk, 200) as log:
-        record_start(data, log, SimpleNamespace(disk=disk, host_and_boot=lambda: boot), accept)
+        record_start(data, log, SimpleNamespace(disk=disk, host_and_boot=lambda: boot), settings)
         if accept and data.identity.missing:
             data.accept(data.identity.missing)
         yield data
@@ -134,7 +135,7 @@ def test_saved_data_reveals_an_older_copy_of_a_stopped_node_until_that_is_accept
             data.change(born=True, starts=data.identity.starts[:-1])
     run(node, writes=5)
     save(node, copy / "set-aside-1")
-    assert "is an older copy" in run(copy) and run(copy, accept=True) and not run(copy)
+    assert "the node saved its data in" in run(copy) and run(copy, accept=True) and not run(copy)
 
 
 def test_other_folders_do_not_count(node):

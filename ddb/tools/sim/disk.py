@@ -296,6 +296,9 @@ class SimDisk(Disk):
     def make_private(self, path: Path) -> None:
         pass  # there are no other users
 
+    def touch(self, path: Path) -> None:
+        pass  # files have no times
+
     def free_bytes(self, directory: Path) -> int:
         self._called("free_bytes", directory)
         return 1 << 62 if self.room_bytes is None else self.room_bytes

@@ -314,7 +314,9 @@ def test_a_user_with_rights_to_one_folder_can_resume_an_import(tmp_path: Path) -
     file, credentials = tmp_path / "in", str(tmp_path / "app.ddb")
     with Cluster(tmp_path, 1, secure=True) as cluster:
         admin = ("--credentials", str(cluster.registry.directory / "admin.ddb"))
-        added = processes.ddb(cluster.addresses, *admin, "user", "add", "app", "--allow", "app/:rw", "--file", credentials)
+        added = processes.ddb(
+            cluster.addresses, *admin, "user", "add", "app", "--allow", "app/:rw", "--file", credentials
+        )
         assert added.returncode == 0
         for rest, code in ((b"nonsense\n", 2), (export_data.put("app/2", 2), 0)):
             file.write_bytes(export_data.put("app/1", 1) + rest)
