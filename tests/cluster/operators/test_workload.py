@@ -9,6 +9,7 @@ import pytest
 
 from ddb.cluster import moves
 from ddb.cluster.contacts import Contacts
+from ddb.engine import outdated_copy
 from ddb.tools.sim.invariants import Violation
 from tests.cluster.operators.healing import HEALS
 from tests.cluster.operators.workload import EXCLUDED, run
@@ -39,6 +40,12 @@ def test_it_finds_a_deadlock_if_members_do_not_share_addresses(monkeypatch):
     monkeypatch.setattr(Contacts, "on_introduction", lambda self, said: listen(self, {**said, "callers": {}}))
     with pytest.raises(Violation, match=HEALS):
         run(5)
+
+
+def test_it_finds_a_lost_write_if_nodes_trust_every_copy(monkeypatch):
+    monkeypatch.setattr(outdated_copy, "_why_outdated", lambda *_: "")
+    with pytest.raises(Violation, match="acknowledged writes are lost"):
+        run(200046)
 
 
 def test_the_manual_lists_the_same_exclusions():
