@@ -78,7 +78,6 @@ class SnapshotFile:
         self.is_scrubbing = False  # see Store.is_scrubbing
         self.has_damaged_versions = False  # if so, nothing writes to their table, and a checkpoint replaces the file
         self._reader: sqlite3.Connection | None = None
-        self._is_changed: Callable[[str], bool] = lambda key: False
 
     # --- opening and closing ------------------------------------------------------------------------------------
 
@@ -88,7 +87,6 @@ class SnapshotFile:
         `is_changed(key)` tells whether memory has something newer for a key than the file has. It is registered as the
         SQL function `changed`, so that scans can skip such keys.
         """
-        self._is_changed = is_changed
         # SQLite would open a write-protected file, too, and fail only at the first checkpoint. The handle must stay
         # open for as long as the connections, or they lose their locks: see Disk.database.
         try:
@@ -195,8 +193,10 @@ class SnapshotFile:
                     continue  # it has the same neighbours as the previous key
                 low = high = None
                 for fields in connection.execute(sql, (key,)).fetchall():
-                    # A checkpoint may just have written a changed row in a newer format than `meta` knows.
-                    if not sqlite_snapshot.is_intact(fields[0], fields[1:]) and not self._is_changed(fields[0]):
+                    # A checkpoint may just have written the row in a newer format than `meta` knows.
+                    if not sqlite_snapshot.is_intact(fields[0], fields[1:]) and (
+                        sqlite_snapshot.read_meta(connection, self.path).format == self.meta.format
+                    ):
                         raise sqlite_snapshot.damaged_row(self.path, fields[0])
                     low, high = (fields[0], high) if fields[0] < key else (low, fields[0])
 

@@ -237,6 +237,15 @@ def test_no_flipped_bit_in_a_key_makes_any_key_seem_missing(store):
                 file.rows_of(['"é\\0001', key.decode()], 1 << 20)
 
 
+def test_a_neighbour_that_a_running_checkpoint_wrote_in_a_newer_format_is_not_damage(store):
+    put(store, "a", b"1", 1)
+    checkpoint(store, 1)
+    put_expiring(store, "c", 5)
+    store.begin_checkpoint(2, 1, None, extract_of([], floor=2)).write()
+    assert store.meta.format < ENDS_FORMAT
+    assert store.header("b") is None
+
+
 def test_only_keys_that_a_read_or_a_condition_may_need_have_their_neighbours_checked():
     commands = [
         ["put", "plain", 1],
