@@ -141,7 +141,7 @@ LIMITS: dict[str, list[float]] = {
     "Stalled fsync": [group_commit.STALLED_S],
     "Database file path": [sqlite_snapshot.PATH_BYTES_MAX],
     "Local socket path": [round(unix_socket.NAME_BYTES_MAX, -2)],
-    "Interrupted backup": [backup_copy.KEPT_S],
+    "A node's copy for a backup": [backup_copy.KEPT_S, backup_copy.IN_USE_S],
     "Unread log output": [standard_error.WAITING_BYTES_MAX],
     "An embedded node's `ddb.log`": [parent.LOG_BYTES_MAX, parent.LOG_BYTES_KEPT],
     "Client call": [client.TIMEOUT_S],
