@@ -518,8 +518,8 @@ class Cluster:
     def wait_ready(self, timeout_s: float = PATIENCE_S, voters: int | None = None) -> NodeServer:
         """Wait until the cluster is ready, and return its leader.
 
-        The cluster is ready when every running node responds, is a member, reports the same leader, and sees `voters`
-        voters. By default, `voters` is the number of running nodes, rounded down to an odd number.
+        The cluster is ready when every running node responds, is a member that has caught up, reports the same leader,
+        and sees `voters` voters. By default, `voters` is the number of running nodes, rounded down to an odd number.
         """
         wanted = (len(self.running) - 1) // 2 * 2 + 1 if voters is None else voters
 
@@ -527,6 +527,8 @@ class Cluster:
             statuses = self.statuses()
             leader = self._leader_in(statuses)
             if leader is None or len(statuses) < len(self.running):
+                return None
+            if any(m.get("catching_up") for m in statuses[leader.name].get("members", [])):
                 return None
             leaders = {(s.get("leader") or {}).get("name") for s in statuses.values()}
             members = [[m["role"] for m in s.get("members", [])] for s in statuses.values()]
