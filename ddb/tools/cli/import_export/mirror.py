@@ -138,7 +138,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
             raise UsageError(
                 f"The copy would replace or delete {plural(count, 'existing key')}. Add --force to proceed."
             )
-        work.run(once=args.once, anew=args.restart)
+        work.run(once=args.once, restart=args.restart)
     return OK
 
 
@@ -194,14 +194,14 @@ class Mirror:
         position_keys = self._target.count(prefix=POSITIONS) if POSITIONS.startswith(place) else 0
         return self._target.count(prefix=place) - position_keys
 
-    def run(self, once: bool = False, anew: bool = False) -> None:
-        """Copy the keys, and then replay the source's changes for ever. With `once`, return as soon as the copy is up
-        to date. With `anew`, ignore the progress that is stored in the target, and copy everything.
+    def run(self, once: bool = False, restart: bool = False) -> None:
+        """Copy the keys, and then replay the source's changes forever. With `once`, return as soon as the copy is up
+        to date. With `restart`, ignore the progress that is stored in the target, and copy everything.
 
         Raises a DdbError if a cluster is unreachable at the start. After that, it waits and retries.
         """
         require_upgraded(self._target)
-        position, known, pause_s = self._take_over(anew), True, 0.1
+        position, known, pause_s = self._take_over(restart), True, 0.1
         while True:
             try:
                 if not known:
@@ -233,13 +233,13 @@ class Mirror:
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)
                 known = False
 
-    def _take_over(self, anew: bool) -> Position | None:
+    def _take_over(self, restart: bool) -> Position | None:
         """Write the position, so that an older mirror's next write fails, and it stops. Returns where to resume."""
         others = [key for key in self._positions if key != self._key]
         while True:
             position = self._read()
             with contextlib.suppress(Overtaken):  # an older mirror wrote between our read and our write, so try again
-                if anew and self._positions:
+                if restart and self._positions:
                     self._step([{"op": "delete", "key": key} for key in others], {"rev": None, "went_back": False})
                     self._changes = 0
                     return None

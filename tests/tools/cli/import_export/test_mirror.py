@@ -39,10 +39,10 @@ def rows(client: Client, prefix: str = "") -> dict[str, Any]:
     return {item.key: item.value for item in client.scan_all(prefix) if not item.key.startswith(POSITIONS)}
 
 
-def mirrored(source: Client, target: Client, prefix: str = "", into: str = "", anew: bool = False) -> list[str]:
+def mirrored(source: Client, target: Client, prefix: str = "", into: str = "", restart: bool = False) -> list[str]:
     """One run to the end; what it said."""
     said: list[str] = []
-    Mirror(source, target, prefix, into, said.append, lambda text: None).run(once=True, anew=anew)
+    Mirror(source, target, prefix, into, said.append, lambda text: None).run(once=True, restart=restart)
     return said
 
 
@@ -94,8 +94,8 @@ def test_locks_and_claims_are_neither_mirrored_nor_exported(source: Client, targ
         assert source.count() >= len(kept) + 8  # a semaphore has several keys
         (info,) = source.scan(f"{queue.prefix}info/")  # the count of attempts belongs to the item
         kept[info.key] = info.value
-        for anew in (False, True):  # the changes, and then everything
-            mirrored(source, target, anew=anew)
+        for restart in (False, True):  # the changes, and then everything
+            mirrored(source, target, restart=restart)
             assert rows(target) == kept
         out = io.BytesIO()
         Exporter(source, {}, 10.0, lambda text: None).to_stream(out)
@@ -384,6 +384,6 @@ def test_a_source_that_went_back_in_time_stops_the_mirror(source: Client, target
             mirrored(source, target)
         for number in range(5):
             source.put(f"k{number}", number)
-    for anew in (True, False):
-        mirrored(source, target, anew=anew)
+    for restart in (True, False):
+        mirrored(source, target, restart=restart)
         assert rows(target) == rows(source)
