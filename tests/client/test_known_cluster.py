@@ -133,6 +133,7 @@ def test_clients_refuse_a_stranger_that_was_once_restored_from_its_own_backup(do
 
 @pytest.mark.slow
 def test_clients_stay_with_a_working_cluster_beside_a_copy_of_its_backup(do, tmp_path):
+    """The copy runs the previous release, which serves there, so the client has to notice by itself."""
     (tmp_path / "trial").mkdir()
     with Cluster(tmp_path, 3) as cluster, Cluster(tmp_path / "trial", 1, registry=False) as trial:
         (copy,), leader, backup = trial.nodes, cluster.leader(), tmp_path / "b.db"
@@ -142,9 +143,9 @@ def test_clients_stay_with_a_working_cluster_beside_a_copy_of_its_backup(do, tmp
         leader.kill(), copy.wipe()
         assert processes.run("ddb.tools.cli.main", "restore", backup, "--data-dir", copy.directory).returncode == 0
         copy.address = leader.address
+        releases.install(releases.PREVIOUS, copy)
         copy.start()
-        wait(lambda: all(node.ask(op="ready")["ok"] for node in cluster.running))
-        wait(lambda: "runs on restored data" in copy.ask(op="ready").get("message", ""))
+        wait(lambda: all(node.ask(op="ready")["ok"] for node in (copy, *cluster.running)))
         do(db.put("k", VALUE, timeout_s=HANG_S))
         assert cluster.running[0].ask(op="get", key="k")["value"] == VALUE
 
