@@ -23,6 +23,7 @@ from ddb.tools.admin import recovery
 from ddb.tools.cli import main
 from ddb.tools.cli.cluster.backups import back_up
 from tests.support.alone import node_alone
+from tests.support.harness import Cluster
 
 
 def test_recover_says_when_the_last_write_was_made_if_that_is_known(
@@ -114,6 +115,19 @@ def test_recover_refuses_beside_a_running_survivor_that_may_have_newer_data(
     monkeypatch.setattr(recovery, "Recovery", lambda directory: found)
     assert main.main(["recover", "--data-dir", "n1", "--yes"]) == code
     assert found.begin_cluster.called == (not code) == ("may have writes" not in capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_recover_names_a_real_survivor_with_newer_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with Cluster(tmp_path, 3) as cluster:
+        leader, (older, newer) = cluster.leader(), cluster.followers()
+        older.kill()
+        assert leader.ask(op="put", key="k", value=1)["ok"]
+        leader.kill()
+        assert main.main(["recover", "--data-dir", str(older.directory), "--yes"]) == 1
+        assert f"{newer.name} at {newer.address} is still running" in capsys.readouterr().err
+        older.start()
+        assert cluster.client().get("k").value == 1
 
 
 @pytest.mark.slow
