@@ -117,7 +117,15 @@ class NodeService:
         self._traces = Traces(
             state, self._calls, new_recorder, self.status.status, check_rights, loop.now, system.wall_ms
         )
-        writing = Writing(state.raft, replica.writes, replica.reads, self._forwarding, check_rights, loop)
+        writing = Writing(
+            state.raft,
+            replica.writes,
+            replica.reads,
+            self._forwarding,
+            check_rights,
+            lambda: replica.machine.users,
+            loop,
+        )
         self._surveys = Surveys(engine, loop)
         reading = Reading(engine, self._surveys, self._forwarding, loop.now)
         metrics = Metrics(identity, engine, self.status, self.watchers, self._surveys, self._answered, server, loop)
@@ -131,6 +139,8 @@ class NodeService:
         handlers: dict[str, Begin] = {
             **{op: writing.write for op, operation in OPERATIONS.items() if operation.action is Action.WRITE},
             "delete_range": writing.delete_range,
+            "user_add": writing.grant,
+            "user_allow": writing.grant,
             "get": reading.read,
             "scan": reading.read,
             "count": reading.read,

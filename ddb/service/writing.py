@@ -16,9 +16,11 @@ from ddb.protocol.commands import prepare
 from ddb.protocol.grammar import LEVELS, QUEUE_REPAIR_LEVEL, Command, level_of, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
-from ddb.replica.reads import Reads, Then
+from ddb.replica.reads import USERS, Reads, Then
 from ddb.replica.writes import NEEDS_UPGRADE, Writes
+from ddb.security.grants import enforceable
 from ddb.service.leader_requests import Forwarding
+from ddb.state.users import Users
 
 Request = dict[str, Any]
 
@@ -33,8 +35,10 @@ class Writing:
         reads: Reads,
         forwarding: Forwarding,
         check_rights: Callable[[int, Command], None],
+        users: Callable[[], Users],
         loop: Loop,
     ) -> None:
+        self._users = users
         self._raft = raft
         self._writes = writes
         self._reads = reads
@@ -91,6 +95,19 @@ class Writing:
 
         responder.connection.await_reply(responder)  # later writes must not overtake this one
         self._reads.linearizable(["get", request["key"]], Then(responder, write))
+
+    def grant(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """Handle `user_add` and `user_allow`. A limit takes effect, or is refused."""
+        op, name, *_, changes = unwrapped(prepare(request)[1])
+
+        def write() -> None:
+            if user:
+                self._check_rights(user, [op])  # the refusal would show the rights of another user
+            held = self._users().named(name).rights.by_prefix if op == "user_allow" else {}
+            self.write({**request, "allow": enforceable(held, changes)}, responder, user)
+
+        responder.connection.await_reply(responder)  # later writes must not overtake this one
+        self._reads.confirm(responder, write, USERS)
 
     def delete_range(self, request: Request, responder: Responder, user: int = 0) -> None:
         """Handle `delete_range`. Unlike other writes, it may take several log entries (see `RangeDelete`)."""

@@ -82,7 +82,7 @@ def variables_for(cluster, directory):
     if not cluster.registry.is_secured:
         return {"DDB_SERVER": cluster.addresses}
     admin, file = environment(DDB_CREDENTIALS=str(cluster.registry.directory / "admin.ddb")), str(directory / "app.ddb")
-    subprocess.run([*DDB, "user", "add", "app", "--allow", ":rw", "--file", file], env=admin, check=True)
+    subprocess.run([*DDB, "user", "add", "app", "--all-keys", "rw", "--file", file], env=admin, check=True)
     return {"DDB_SERVER": "", "DDB_CREDENTIALS": file}
 
 

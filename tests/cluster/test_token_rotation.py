@@ -82,7 +82,7 @@ def test_a_mistake_leaves_no_user_and_no_file(user, tmp_path, words, why):
 
 
 def test_only_administrators_can_copy_rights_or_learn_who_exists(user, tmp_path):
-    user("add", "plain", "--allow", ":rw")
+    user("add", "plain", "--all-keys", "rw")
     known, unknown = (user("add", "new", "--like", name, credentials="plain.ddb") for name in ("admin", "nobody"))
     assert known.returncode == unknown.returncode != 0 and known.stderr == unknown.stderr
     assert "new" not in rights(user) and not (tmp_path / "new.ddb").exists()

@@ -13,12 +13,14 @@ from ddb.errors import DdbError
 from ddb.protocol.commands import PREFIXES_MAX
 from ddb.protocol.recipe_lines import ROOT
 from ddb.security.credentials import Credentials, hash_token, new_token
+from ddb.security.grants import enforceable, in_force
 from ddb.state.rights import Rights
 from ddb.tools.cli.arguments import Action, Argument, command, options_of, servers_in, utf8
 from ddb.tools.cli.console import (
     OK,
     WHO_STOPS,
     UsageError,
+    complain,
     is_utf8,
     one_key,
     say,
@@ -37,11 +39,14 @@ def _right(text: str) -> tuple[str, str]:
     prefix, colon, right = text.rpartition(":")
     if not colon or right not in RIGHTS or not is_utf8(prefix):
         raise argparse.ArgumentTypeError(f"{text!r} is not PREFIX:r, PREFIX:rw or PREFIX:none")
+    if not prefix:
+        raise argparse.ArgumentTypeError(f"{text!r} has an empty prefix; if you mean all keys, use --all-keys {right}")
     return prefix, RIGHTS[right]
 
 
 _GRANTS: Final = (
-    Argument("--allow PREFIX:RIGHT …", 'grant r, rw or none on a prefix; ":r" covers all keys (repeatable)', _right),
+    Argument("--allow PREFIX:RIGHT …", "grant r, rw or none on a prefix (repeatable)", _right),
+    Argument("--all-keys r|rw|none", "the same for all keys"),
     Argument("--admin", "grant full administrator access"),
     Argument("--metrics", "grant read access to metrics"),
 )
@@ -69,8 +74,9 @@ _ACTIONS: Final = (
         "NAME",
         """Change a user's rights on the specified prefixes.
 
-        Revocation takes effect immediately, even for open watches. Affected locks and queue items are lost when their
-        leases expire.
+        Rights only add up, so a limit inside a prefix with a higher right is refused. `none` also removes the rights on
+        longer prefixes. Revocation takes effect immediately, even for open watches. Affected locks and queue items are
+        lost when their leases expire.
         """,
         _GRANTS,
         note=f"{_NEEDS_ADMIN}\n\n{WHO_STOPS}",
@@ -99,13 +105,16 @@ _ACTIONS: Final = (
 def user(client: Client, args: argparse.Namespace) -> int:
     """Manage users and their rights in a secured cluster."""
     action = args.choice
-    allow = {"": "admin"} if args.admin else dict(args.allow) | ({"": "metrics"} if args.metrics else {})
+    grants = [*args.allow, *([("", RIGHTS[args.all_keys])] if args.all_keys else [])]
+    allow = {"": "admin"} if args.admin else dict(grants) | ({"": "metrics"} if args.metrics else {})
     if (args.name is None) != (action == "list"):
         raise UsageError(f"`ddb user {action}` {'does not accept' if action == 'list' else 'requires'} a user name.")
-    if args.admin and (args.metrics or args.allow):
-        raise UsageError("--admin already grants all rights, so it can't be combined with --metrics or --allow.")
-    if args.metrics and "" in dict(args.allow):
-        raise UsageError("With --metrics, --allow requires a prefix, such as ddb/queue/:r.")
+    if args.admin and (args.metrics or grants):
+        raise UsageError("--admin already grants all rights, so it can't be combined with other rights.")
+    if args.metrics and args.all_keys:
+        raise UsageError("--metrics can't be combined with --all-keys. Use --allow, such as --allow ddb/queue/:r.")
+    if twice := [prefix for prefix, right in grants if allow[prefix] != right]:
+        raise UsageError(f"--allow gives {twice[0]!r} two different rights. Keep one.")
     if args.like is not None:
         if action != "add":
             raise UsageError(f"`ddb user {action}` does not accept --like.")
@@ -114,7 +123,7 @@ def user(client: Client, args: argparse.Namespace) -> int:
         return _add(client, args, _rights_of(client, args.like))
     if bool(allow) != (action in ("add", "allow")):
         raise UsageError(
-            f"`ddb user {action}` {'does not accept' if allow else 'requires'} --allow, --admin or --metrics."
+            f"`ddb user {action}` {'does not accept' if allow else 'requires'} --allow, --all-keys, --admin or --metrics."
         )
     if args.file is not None and action != "add":
         raise UsageError(f"`ddb user {action}` does not accept --file.")
@@ -122,20 +131,21 @@ def user(client: Client, args: argparse.Namespace) -> int:
         return _list(client, args)
     if action == "add":
         return _add(client, args, allow)
-    before: dict[str, str] = {}
-    if not args.admin:
-        users = client.call({"op": "user_list"})["users"]
-        before = next((user["allow"] for user in users if user["name"] == args.name), {})
-        if [user["name"] for user in users if user["allow"].get("") == "admin"] == [args.name]:
-            raise UsageError(f"{args.name} is the only administrator. Add another first: `ddb user add NAME --admin`.")
+    users = client.call({"op": "user_list"})["users"]
+    before = Rights(next((user["allow"] for user in users if user["name"] == args.name), {}))
+    if not args.admin and [user["name"] for user in users if user["allow"].get("") == "admin"] == [args.name]:
+        raise UsageError(f"{args.name} is the only administrator. Add another first: `ddb user add NAME --admin`.")
     if action == "remove":
         reply = client.call({"op": "user_remove", "name": args.name})
         show(args, reply, f"{args.name} was removed at revision {reply['rev']}")
     else:
-        reply = client.call({"op": "user_allow", "name": args.name, "allow": allow})
+        changes = enforceable(before.by_prefix, allow)  # a node of 5.9.0 doesn't check this itself
+        reply = client.call({"op": "user_allow", "name": args.name, "allow": changes})
         show(args, reply, f"{args.name} may use: {_shown(reply['allow'])}")
-    kept = Rights(reply.get("allow", {})).writable
-    taken = [prefix for prefix in Rights(before).writable if not prefix.startswith(kept)]
+    after = Rights(reply.get("allow", {}))
+    if not after.is_admin and any(not prefix.startswith(before.readable) for prefix in after.readable):
+        complain(f"{args.name} can also read earlier values of the new keys. To erase those, see `ddb purge --help`.")
+    taken = [prefix for prefix in before.writable if not prefix.startswith(after.writable)]
     if any(prefix.startswith(ROOT) or ROOT.startswith(prefix) for prefix in taken):
         say_who_stops(args)
     return OK
@@ -144,12 +154,13 @@ def user(client: Client, args: argparse.Namespace) -> int:
 def _rights_of(client: Client, name: str) -> dict[str, str]:
     for user in client.call({"op": "user_list"})["users"]:
         if user["name"] == name:
-            return dict(user["allow"])
+            return in_force(user["allow"])
     raise UsageError(f"There is no user {name!r} to copy the rights from. See `ddb user list`.")
 
 
 def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int:
     """Add a user. The credentials file is written first, so that a failure can't leave a user whose token is lost."""
+    rights = list(enforceable({}, allow).items())
     path = args.file or Path(f"{args.name}.ddb")
     if args.file is None and path.name != f"{args.name}.ddb":
         raise UsageError(f"{args.name!r} can't be used as a file name. Add --file FILE.")
@@ -166,7 +177,6 @@ def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int
             reason = f"So does the user {args.name}. Keep the file. To change rights, see `ddb user allow --help`."
         raise UsageError(f"{path} already exists. {reason}") from None
     # Over time, the user in --like may have got more rights than one request can grant.
-    rights = list(allow.items())
     first, *rest = (dict(rights[at : at + PREFIXES_MAX]) for at in range(0, len(rights) or 1, PREFIXES_MAX))
     request = {"op": "user_add", "name": args.name, "hash": hash_token(credentials.token), "allow": first}
     try:
@@ -196,7 +206,10 @@ def _list(client: Client, args: argparse.Namespace) -> int:
 def _shown(allow: dict[str, Any]) -> str:
     if allow.get("") == "admin":
         return "everything (administrator)"
-    shown = [right if right == "metrics" else f"{one_key(prefix)}:{right}" for prefix, right in sorted(allow.items())]
+    shown = [
+        f"{one_key(prefix)}:{right}" if prefix else right if right == "metrics" else f"all keys ({right})"
+        for prefix, right in sorted(in_force(allow).items())
+    ]
     return ", ".join(shown) or "nothing"
 
 
