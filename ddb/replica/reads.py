@@ -39,8 +39,8 @@ from ddb.util.histogram import Histogram
 
 Read = tuple[Command, Waiter]
 
-LookUp = Callable[[Table, Command, int], bytes]
-"""`look_up(table, command, applied)` returns the reply to a read: from the table, or from the history."""
+LookUp = Callable[[Table, Command, int, int], bytes]
+"""`look_up(table, command, applied, past_begins)` returns the reply to a read: from the table, or from the history."""
 
 TURN_S: Final = 0.01
 """One turn of the event loop answers reads for at most this long, so that heartbeats and writes are not held up."""
@@ -251,14 +251,16 @@ class Reads:
         try:
             # A user's rights are checked against the same state that answers the read. `asked` is what the user
             # asked for. It is `read` itself, unless a worker thread does the real read later (service/reading.py).
-            read = command
+            read, past_begins = command, 0
             if command[OP] == "as":
-                _, user, asked, read = command
-                machine.users.require(user).rights.check(asked)
+                _, id, asked, read = command
+                user = machine.users.require(id)
+                user.rights.check(asked)
+                past_begins = user.past_begins
             if not is_stale and read is not NOTHING and self._holds_read(read):
                 self._deferred.append((command, waiter))
                 return 0
-            body = self._look_up(machine.table, read, machine.applied)
+            body = self._look_up(machine.table, read, machine.applied, past_begins)
         except CorruptStore as error:
             self._mark_corrupt(error.message)
             return self._answer(command, waiter, field)  # the member is marked corrupt now, so this fails the read

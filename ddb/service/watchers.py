@@ -207,8 +207,8 @@ class Watchers:
         if self._replica.state.corrupt:
             raise NoLeader("This node is restoring its data from the leader; use another node.")
         seen = self._applied if wanted.first is None else max(wanted.first, 1) - 1
-        if seen < self._history.floor:
-            raise self._history.compacted()
+        past_begins = self._replica.machine.users.require(user).past_begins if user else 0
+        self._history.check_past(seen, wanted.name, wanted.end, past_begins)
         if responder.done or responder.connection.sock is None:
             return
         stream = responder.open(b'{"ok":true,"watch":true,"rev":%d}' % seen, seen)

@@ -14,6 +14,8 @@ Invariants:
 - A change keeps the row that it replaced. So each key can be read at each revision from `floor` on, however long ago
   it was written.
 - A revision is never split: a reader gets all changes of a revision, or none.
+- A reader gets no value that was replaced up to its revision `past_begins`. So a new user can't read a secret that was
+  moved out of its prefix earlier.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -292,9 +294,28 @@ class History:
             f"The history before revision {oldest} has been compacted. Use that revision or a later one.", oldest=oldest
         )
 
+    def _floor_for(self, start: str, end: str | None, past_begins: int) -> int:
+        """The `floor` for a reader of the keys in the range: the last revision up to `past_begins` that replaced one of
+        their values. A user whose keys were only created until then can still resume its predecessor's watch."""
+        for count, (rev, *_, old, _) in enumerate(self.backwards(past_begins + 1, start, end)):
+            if old is not None or count == LOOKED_AT_MAX:
+                return rev
+        return self.floor
+
+    def check_past(self, rev: int, start: str, end: str | None, past_begins: int) -> None:
+        """Raise Compacted unless a reader can get the keys in the range as of `rev`, and their later changes."""
+        if rev < past_begins and rev < (floor := self._floor_for(start, end, past_begins)) > self.floor:
+            raise Compacted(
+                f"These keys had values before revision {floor + 1} that were replaced before your user was created, "
+                "so only administrators can read them. Use that revision or a later one.",
+                oldest=floor + 1,
+            )
+        if rev < self.floor:
+            raise self.compacted()
+
     # --- answer -------------------------------------------------------------------------------------------------
 
-    def answer(self, table: Table, command: Command, applied: int) -> bytes:
+    def answer(self, table: Table, command: Command, applied: int, past_begins: int = 0) -> bytes:
         """The reply to a read, from `prepare_history` or from `commands.prepare_read`. `applied` is the last revision
         of `table`. Raises BadRequest for a read at a future revision, Compacted if the history that it needs was
         dropped, and TooLarge if it exceeds LOOKED_AT_MAX."""
@@ -305,32 +326,33 @@ class History:
         try:
             if op == "history":
                 _, query = command
-                return self._history(query, applied)
+                return self._history(query, applied, past_begins)
             _, rev, read = command
-            return self._at(table, rev, read, applied)
+            return self._at(table, rev, read, applied, past_begins)
         except Compacted:
             if self.floor == floor:
                 raise
             # A checkpoint dropped the oldest changes during the read, so try again with the history that is left.
-            return self.answer(table, command, applied)
+            return self.answer(table, command, applied, past_begins)
 
-    def _history(self, asked: dict[str, Any], applied: int) -> bytes:
-        floor = self.floor
-        first = asked["from"] or (1 if asked["versions"] else floor + 1)
-        if first <= floor and not asked["versions"]:
-            raise self.compacted()
-        last = applied if asked["to"] is None else min(asked["to"], applied)
+    def _history(self, asked: dict[str, Any], applied: int, past_begins: int) -> bytes:
         start = asked["start"]
         end = asked["end"]
+        floor = self.floor if (asked["from"] or 0) > past_begins else self._floor_for(start, end, past_begins)
+        first = asked["from"] or (1 if asked["versions"] else floor + 1)
+        if first <= floor and not asked["versions"]:
+            self.check_past(first - 1, start, end, past_begins)
+        last = applied if asked["to"] is None else min(asked["to"], applied)
         limit = asked["limit"]
         found: list[bytes] = []
         size = 0
         rev = 0
         is_partial = False
         more = b"false"
-        older = self.versions(first - 1, min(last, floor), start, end, asked["reverse"]) if first <= floor else ()
+        after = max(first - 1, past_begins)
+        older = self.versions(after, min(last, floor), start, end, asked["reverse"]) if after < floor else ()
         if asked["reverse"]:
-            records = chain(self.backwards(last + 1, start, end), older)
+            records = chain(takewhile(lambda one: _rev(one) > floor, self.backwards(last + 1, start, end)), older)
         else:
             records = chain(older, self.records(max(first - 1, floor), start, end, last))
         for record in records:
@@ -358,7 +380,7 @@ class History:
         reply = b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
         if not asked["gaps"]:
             return reply
-        gaps = self.version_gaps(start, end) if first <= floor else []
+        gaps = [*self.version_gaps(start, end), (start, past_begins)] if first <= floor else []
         listed = [{"prefix": prefix, "to": min(upto, floor)} for prefix, upto in gaps if upto >= first]
         return splice(reply, b'"gaps":%b' % encode(listed))
 
@@ -388,7 +410,7 @@ class History:
         fields = b'"value":%b,"rev":%d,"created":%d,"version":%d%b' % (value, rev, created, version, more)
         return splice(change, b'"previous":{%b}' % fields)
 
-    def _at(self, table: Table, rev: int, read: Command, applied: int) -> bytes:
+    def _at(self, table: Table, rev: int, read: Command, applied: int, past_begins: int) -> bytes:
         """Answer the get, scan or count `read` from the data as it was at the past revision `rev`."""
         if rev > applied:
             raise BadRequest(f"Revision {rev} does not exist on this node yet; the latest is {applied}.")
@@ -403,13 +425,12 @@ class History:
             start = read[RANGE]["start"]
             end = read[RANGE]["end"]
             most = None
+        self.check_past(rev, start, end, past_begins)
         return answer(PastRows(table, self._rows_before_change(rev, start, end, most)), read, rev, self.clock_ms)
 
     def _rows_before_change(self, rev: int, start: str, end: str | None, most: int | None) -> Rows:
         """Find the keys in the range that changed after the revision `rev`, and return the rows that they had at `rev`.
         Only the first `most` changes after `rev` are considered."""
-        if rev < self.floor:
-            raise self.compacted()
         rows: Rows = {}
         changed: dict[str, int] = {}  # keys whose old row is not found yet, each with its first revision after `rev`
         for record in _limited(islice(self.records(rev, start, end), most)):

@@ -34,6 +34,11 @@ class User:
     token_hash: str
     rights: Rights
 
+    @property
+    def past_begins(self) -> int:
+        """The user can't read values that were replaced up to this revision (state/history.py)."""
+        return 0 if self.rights.is_admin else self.id
+
 
 class Users:
     """All users. Each change is also written to `records`, so that it reaches the snapshot."""
