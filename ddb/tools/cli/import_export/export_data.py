@@ -74,7 +74,8 @@ def export(client: Client, args: argparse.Namespace) -> int:
     a "ttl" field with their remaining seconds. Leased keys are exported as plain keys, but locks and other keys held by
     running programs are skipped.
 
-    The file is named FILE.part until it is complete. If interrupted, run the same command again to resume.
+    Only you can read the file. It is named FILE.part until it is complete. If interrupted, run the same command again
+    to resume.
     """
     stream = streams.open_output(args.file, args.force) if streams.is_stream(args.file) else contextlib.nullcontext()
     with stream as out, Progress(sys.stderr) as progress:
@@ -93,9 +94,10 @@ def _to_file(work: Exporter, target: Path, restart: bool) -> str:
     """Write the export to FILE.part, and rename that to `target` when it is complete. Returns a summary for the
     user."""
     part = target.with_name(f"{target.name}.part")
-    with part.open("a+b") as out:
+    with open(part, "a+b", opener=lambda path, flags: os.open(path, flags, 0o600)) as out:
         if not _lock(out):
             raise UsageError(f"Another export is writing to {part}.")
+        part.chmod(0o600)  # the file may have existed already
         if restart:
             out.truncate(0)
         elif work.resume(out):

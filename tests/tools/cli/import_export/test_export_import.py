@@ -6,6 +6,7 @@ import fcntl
 import hashlib
 import io
 import json
+import os
 import signal
 import subprocess
 import zlib
@@ -73,6 +74,26 @@ def test_export_and_import_round_trip_all_values(source: Client, target: Client,
     assert last_line(first)["sha256"] == last_line(second)["sha256"]
     assert last_line(first)["consistent"] is True
     assert not list(tmp_path.glob("*.part")) and not list(tmp_path.glob("*.import*"))
+
+
+@pytest.mark.parametrize("existing", ["", "out", "out.part"])
+def test_only_its_owner_can_read_an_export_from_the_moment_it_is_created(
+    source: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, existing: str
+) -> None:
+    out, part = tmp_path / "out", tmp_path / "out.part"
+    modes: list[int] = []
+    monkeypatch.setattr(export_data, "_lock", lambda file: not modes.append(part.stat().st_mode & 0o777))
+    source.put("password", "secret")
+    umask = os.umask(0)
+    try:
+        if existing:
+            (tmp_path / existing).touch()
+        export = find("export")
+        export.run(source, parse(export, [str(out), "--force", "--timeout", str(PATIENCE_S)]))
+    finally:
+        os.umask(umask)
+    assert modes == [0o666 if existing == part.name else 0o600]
+    assert out.stat().st_mode & 0o777 == 0o600 and b"secret" in out.read_bytes()
 
 
 def test_export_can_be_piped_into_import(source: Client, target: Client) -> None:
