@@ -24,7 +24,7 @@ from ddb.client.transport.dns import looking_up
 from ddb.client.transport.servers import NODE_PORT, OF_REGISTRY, VARIABLE, with_port
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
-from ddb.tools.cli.console import UsageError, is_utf8
+from ddb.tools.cli.console import STDIN, File, UsageError, is_utf8
 from ddb.util.paths import expanded
 from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
@@ -46,7 +46,8 @@ class Argument:
 
     The command finds the value in `args`: `--if-rev` as `args.if_rev`, and a positional like `add|remove` as
     `args.choice`. `kind` is a function that checks and converts the typed string. `sets` gives values to other
-    arguments when this flag is used. In a FILE, DIR or PATH, a leading `~` is the home directory.
+    arguments when this flag is used. `replaces` names the positional argument that this option stands in for. In a
+    FILE, DIR or PATH, a leading `~` is the home directory.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class Argument:
         kind: Callable[[str], Any] = str,
         default: Any = None,
         sets: Mapping[str, Any] | None = None,
+        replaces: str = "",
     ) -> None:
         words = re.findall(r"[^\s,[\]]+", usage)
         self.usage = usage
@@ -63,13 +65,14 @@ class Argument:
         self.flags = tuple(word for word in words if word.startswith("-") and word != "--")
         self.value = next((word for word in words if word not in (*self.flags, "--", "…")), "")
         self.choices = tuple(self.value.split("|")) if self.value.islower() else ()
-        name = self.flags[-1] if self.flags else "choice" if self.choices else self.value
+        name = replaces or (self.flags[-1] if self.flags else "choice" if self.choices else self.value)
         name = name.strip("-").replace("-", "_").lower()
         self.name = f"{name}_" if keyword.iskeyword(name) else name
         self.is_optional = "[" in usage
         self.is_many = "…" in words
         self.default = [] if self.is_many else default if self.value else False
         self.sets = sets or {}
+        self.replaces = replaces
         self._kind = kind
 
     def convert(self, text: str) -> Any:
@@ -348,6 +351,41 @@ def integer(text: str) -> int:
         raise argparse.ArgumentTypeError(wrong) from None
 
 
+def file_to_read(text: str) -> File:
+    """Mark an argument as the name of a file with a value or keys. Use it as an Argument's `kind`."""
+    return File(non_empty(text))
+
+
+# Other tools read a file for `@NAME`, and standard input for `-`. A user's text may look the same, so the next three
+# kinds refuse to guess.
+
+
+def plain_key(text: str) -> str:
+    """Check a positional key. Use it as an Argument's `kind`."""
+    advice = 'Use --key KEY for the key itself, or --key "$(cat FILE)" to read it from a file.'
+    return _plain(utf8(text), "key", advice)
+
+
+def plain_key_or_stdin(text: str) -> str | File:
+    """Check one of several positional keys, where `-` is standard input. Use it as an Argument's `kind`."""
+    advice = "Use --key KEY for the key itself, or --file PATH to read keys from a file."
+    return STDIN if text == "-" else _plain(text, "key", advice)
+
+
+def plain_value(text: str) -> str:
+    """Check a positional value. Use it as an Argument's `kind`."""
+    advice = "Use --value VALUE for the text itself, or --file PATH to read a file (--file - for standard input)."
+    return _plain(text, "value", advice)
+
+
+def _plain(text: str, what: str, advice: str) -> str:
+    if text == "-":
+        raise UsageError(f"The {what} - could mean standard input. {advice}")
+    if text.startswith("@"):
+        raise UsageError(f"The {what} starts with @, so it could mean a file. {advice}")
+    return text
+
+
 duration: Final = seconds(0.001, 1e9)
 revision: Final = whole(0, (1 << 63) - 1)
 positive: Final = whole(1, (1 << 63) - 1)
@@ -356,6 +394,10 @@ PREFIX: Final = Argument("[PREFIX]", "only keys with this prefix (default: all k
 START: Final = Argument("--start KEY", "start at this key", utf8)
 END: Final = Argument("--end KEY", "stop before this key", utf8)
 QUIET: Final = Argument("-q, --quiet", "print only errors")
+VALUE_OPTIONS: Final = (
+    Argument("--value VALUE", "the value, even if it starts with @ or -", replaces="VALUE"),
+    Argument("--file PATH", "read the value from a file, or - for standard input", file_to_read, replaces="VALUE"),
+)
 
 
 def key_range(args: argparse.Namespace) -> dict[str, str]:
@@ -397,6 +439,15 @@ def _without_server(options: Sequence[str]) -> list[str]:
     return kept
 
 
+def own_words(words: Iterable[str]) -> Iterator[str]:
+    """Yield the `words` that may be options: those before `--`, except for the user's text after --key or --value."""
+    left = iter(words)
+    while (word := next(left, "--")) != "--":
+        yield word
+        if word in ("--key", "--value", "--if-value"):
+            next(left, None)
+
+
 def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
     """Parse the `words` after the command's name. Options may stand anywhere before `--`. Raises UsageError if an
     option is unknown, or if an argument is missing, invalid or one too many.
@@ -406,6 +457,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
     listed = [*command.options, *command.positionals]
     args = argparse.Namespace(**{argument.name: argument.default for argument in listed})
     given: list[str] = []
+    replaced: dict[str, str] = {}  # by the name of a positional argument, the option that was given in its place
     left = deque(words)
     while left:
         word = left.popleft()
@@ -431,6 +483,11 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             continue
         if option is None:
             raise UsageError(_no_option(command, flag, word))
+        if equals and option.replaces and option.value == "PATH":  # or `ddb put bio "$text"` could store any file
+            raise UsageError(
+                f"{flag}=PATH could be a user's text. Write {flag} PATH as two words to read the file, "
+                f"or --{option.name} {option.replaces} for the text itself."
+            )
         if not option.value:
             if equals:
                 raise UsageError(f"{flag} takes no value. Leave out {equals}{text}.")
@@ -439,6 +496,13 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             value = option.convert(text if equals else left.popleft())
             if flag.startswith("--if-") and getattr(args, option.name) not in (None, value):
                 raise UsageError(f"{flag} is given twice with conflicting values.")
+            if option.replaces and option.is_many:  # keep the order of `get a --key b`
+                setattr(args, option.name, [*getattr(args, option.name), *map(command.positionals[0].convert, given)])
+                given.clear()
+            elif option.name in replaced:
+                raise UsageError(f"{option.replaces} is given twice, with {replaced[option.name]} and with {flag}.")
+            if option.replaces:
+                replaced[option.name] = flag
             setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
             if option is REGISTRY:
                 args.server = OF_REGISTRY + value
@@ -447,7 +511,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         else:
             hint = _hint(command, flag) if given else ""  # as in `del user/ --prefix`
             raise UsageError(f"{flag} needs a value" + (f". {hint}" if hint else f": {option.usage}"))
-    _place(command, given, args)
+    _place(command, given, replaced, args)
     if command.json and args.output is not None:
         args.json = args.output == "json"
     if command.online:
@@ -506,20 +570,22 @@ def _dashes(command: Command, word: str) -> str:
     return f"{advice} If {word} is a key or a value, put -- before it." if command.positionals else advice
 
 
-def _place(command: Command, given: list[str], args: argparse.Namespace) -> None:
-    """Assign the `given` words to the command's positional arguments, and store them in `args`. Raises UsageError if
-    there are too few or too many words, or if one is invalid."""
+def _place(command: Command, given: list[str], replaced: Mapping[str, str], args: argparse.Namespace) -> None:
+    """Assign the `given` words to the positional arguments that no option has `replaced`, and store them in `args`.
+    Raises UsageError if there are too few or too many words, or if one is invalid."""
     for argument in command.positionals:
-        if not given and not argument.is_optional:
+        if not given and not argument.is_optional and argument.name not in replaced:
             raise UsageError(f"{argument.value} is missing. Try: ddb {command.name} --help")
         if argument.is_many:
-            setattr(args, argument.name, [argument.convert(text) for text in given])
+            setattr(args, argument.name, [*getattr(args, argument.name), *map(argument.convert, given)])
             given = []
-        elif given:
+        elif given and argument.name not in replaced:
             setattr(args, argument.name, argument.convert(given.pop(0)))
     if given:
         if given[0] in ("|", ">"):
             hint = "`ddb shell` has no pipes."
+        elif replaced:
+            hint = " ".join(f"{flag} already gives the {name}." for name, flag in replaced.items())
         elif command.positionals:
             hint = command.too_many or "Quote text that contains spaces."
         else:

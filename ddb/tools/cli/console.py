@@ -4,9 +4,7 @@ Invariants:
 - Results go to standard output, everything else to standard error.
 - No control character in a name reaches a terminal. Only `say_verbatim` and `write` leave that to their callers.
 - A failure is printed as a short message after `ddb: `, never as a traceback. The exit code tells the kind of failure.
-- In place of a key or a value, `-` reads standard input and `@FILE` reads a file. `@@x` stands for the string `@x`.
-- A key that was read this way loses one trailing newline, because editors add one. A value of text or bytes keeps every
-  byte.
+- A string always stands for itself. Only a `File` is read, and a value of text or bytes then keeps every byte.
 - Keys, JSON and base64 may have any encoding that ddb/util/text.py accepts, because they are parsed and not stored as
   they are.
 """
@@ -22,13 +20,12 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from typing import IO, Any, Final, TextIO
+from typing import IO, Any, Final, NamedTuple, TextIO
 lazy from pathlib import Path
 
 import ddb.util.text
 from ddb import strict_json
 from ddb.errors import BadRequest, DdbError
-from ddb.util.paths import expanded
 from ddb.util.table import Table
 from ddb.util.terminal import escaped, runnable, safe_for, wants_colour
 
@@ -252,6 +249,18 @@ def printable_json(value: Any) -> str:
 # -------------------------------------------------------------------- in
 
 
+class File(NamedTuple):
+    """A file that the user has named in place of a value or of keys. The path `-` is standard input."""
+
+    path: str
+
+    def __str__(self) -> str:
+        return "Standard input" if self == STDIN else self.path
+
+
+STDIN: Final = File("-")
+
+
 def parse_json(text: str, what: str) -> Any:
     """Decode the JSON `text`. Raises UsageError if it is invalid. `what` names the text in that error, such as
     "The value"."""
@@ -270,7 +279,7 @@ def _all_of(stream: IO[bytes], name: str, is_parsed: bool) -> bytes:
     return content
 
 
-def value(argument: str, kind: str) -> Any:
+def value(argument: str | File, kind: str) -> Any:
     """Return the value that `argument` stands for, in the form that a request carries. `kind` is the --type: text,
     json, bytes or base64. Raises UsageError if the input is too large or not of that type, and OSError if a file can't
     be read."""
@@ -288,17 +297,11 @@ def _from_base64(encoded: str) -> bytes:
         raise UsageError("The value is not base64.") from None
 
 
-def key(argument: str) -> str:
-    """Return the key that `argument` stands for. `-` and `@FILE` are read, and lose one trailing newline."""
-    found = text_to_parse(argument, keep_ends=True)
-    return found.removesuffix("\n").removesuffix("\r") if _is_file_or_stdin(argument) else found
-
-
-def keys(arguments: Sequence[str]) -> list[str]:
-    """Return the keys that `arguments` stand for. `-` and `@FILE` have one key in each line, as `one_key` writes it."""
+def keys(arguments: Sequence[str | File]) -> list[str]:
+    """Return the keys that `arguments` stand for. A file has one key in each line, as `one_key` writes it."""
     found: list[str] = []
     for argument in arguments:
-        if _is_file_or_stdin(argument):
+        if isinstance(argument, File):
             lines = [line for line in text_to_parse(argument).split("\n") if line]
             found += [parse_json(line, f"The key {line}") if line.startswith('"') else line for line in lines]
         else:
@@ -306,22 +309,13 @@ def keys(arguments: Sequence[str]) -> list[str]:
     return found
 
 
-def _is_file_or_stdin(argument: str) -> bool:
-    return argument == "-" or (argument.startswith("@") and not argument.startswith("@@"))
-
-
-def _content(argument: str, is_parsed: bool = False) -> bytes:
-    if argument == "-":
-        return _all_of(sys.stdin.buffer, "Standard input", is_parsed)
-    if not _is_file_or_stdin(argument):
-        return os.fsencode(argument.removeprefix("@") if argument.startswith("@@") else argument)
-    if argument == "@":
-        raise UsageError("Missing file name after @. Use @@ for a literal @.")
-    try:
-        with open(expanded(argument[1:]), "rb") as file:
-            return _all_of(file, argument[1:], is_parsed)
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
-        raise UsageError(f"{error.strerror}: {error.filename}. @NAME reads a file; use @@ for a literal @.") from None
+def _content(argument: str | File, is_parsed: bool = False) -> bytes:
+    if isinstance(argument, str):
+        return os.fsencode(argument)
+    if argument == STDIN:
+        return _all_of(sys.stdin.buffer, str(argument), is_parsed)
+    with open(argument.path, "rb") as file:
+        return _all_of(file, str(argument), is_parsed)
 
 
 def is_utf8(argument: str) -> bool:
@@ -329,26 +323,23 @@ def is_utf8(argument: str) -> bool:
     return not any("\udc80" <= character <= "\udcff" for character in argument)
 
 
-def text_to_parse(argument: str, keep_ends: bool = False) -> str:
-    """Like `text`, but a file or standard input may have any encoding and line ends that ddb/util/text.py knows."""
-    if not _is_file_or_stdin(argument):
+def text_to_parse(argument: str | File) -> str:
+    """Like `text`, but a file may have any encoding and line ends that ddb/util/text.py knows."""
+    if isinstance(argument, str):
         return text(argument)
     try:
-        return ddb.util.text.decode(_content(argument, is_parsed=True), keep_ends=keep_ends)
+        return ddb.util.text.decode(_content(argument, is_parsed=True))
     except UnicodeDecodeError:
-        source = "Standard input" if argument == "-" else argument[1:]
-        raise UsageError(f"{source} is neither UTF-8 nor UTF-16 with a byte order mark.") from None
+        raise UsageError(f"{argument} is neither UTF-8 nor UTF-16 with a byte order mark.") from None
 
 
-def text(argument: str) -> str:
-    """Return the text that `argument` stands for: standard input for `-`, a file's content for `@FILE`, or else the
-    argument itself. Raises UsageError if it is not UTF-8."""
-    if not _is_file_or_stdin(argument):
+def text(argument: str | File) -> str:
+    """Return the content of a file, or else the argument itself. Raises UsageError if it is not UTF-8."""
+    if isinstance(argument, str):
         if not is_utf8(argument):
             raise UsageError("A key or value on the command line is not UTF-8. To store a binary value, use -t bytes.")
-        return argument.removeprefix("@") if argument.startswith("@@") else argument
+        return argument
     try:
         return _content(argument).decode()
     except UnicodeDecodeError:
-        source = "Standard input" if argument == "-" else argument[1:]
-        raise UsageError(f"{source} is not UTF-8. To store other bytes, use -t bytes.") from None
+        raise UsageError(f"{argument} is not UTF-8. To store other bytes, use -t bytes.") from None

@@ -33,6 +33,7 @@ from ddb.tools.cli.arguments import (
     Command,
     default_server,
     find,
+    own_words,
     parse,
     runs_here,
     servers_in,
@@ -124,9 +125,9 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     """
     name, words = split(argv)
     if is_help_command := name == "help":
-        name, words = split([*words, "--help"])
-    own = words[: words.index("--")] if "--" in words else words
-    wants_help = "--help" in own or "-h" in own
+        name, words = split(words)
+    own = list(own_words(words))
+    wants_help = is_help_command or "--help" in own or "-h" in own
     if not name and (wants_help or "--version" in own):
         say_verbatim(overview() if wants_help else f"ddb {__version__}")
         return OK

@@ -15,7 +15,7 @@ from tests.support.processes import environment
 from tests.support.timeouts import HANG_S
 
 Said = Callable[..., str]
-NAMES = ["plain", "-x", "it's $a; 😀", "@a", "=a"]
+NAMES = ["plain", "-x", "it's $a; 😀", "@a", "=a", "-"]
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_the_command_suggested_by_incr_preserves_the_number_its_ttl_and_later_wr
     client: Client, said: Said, key: str
 ) -> None:
     client.put(key, "41", ttl_s=3600)
-    line = said("incr", "--", key.replace("@", "@@")).partition("To store a number: ")[2]
+    line = said("incr", "--key", key).partition("To store a number: ")[2]
     assert paste(line) == 0
     assert client.call({"op": "incr", "key": key})["value"] == 42
     assert paste(line) == 4

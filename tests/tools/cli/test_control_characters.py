@@ -27,7 +27,7 @@ LEAK = re.compile(r"Q\x1b\[31m|Q[\r\n\t]Q|[\x07\x7f\x9b\u202e]")
 # In these lines, % stands for NAME, and #1 for a revision at which the key NAME was put. A line that ends with * is also
 # run with each format. After `|` stands the text at which the test stops the command.
 LINES = {
-    "put": ["%/put 1 *", "% 1 --if-absent *", "k @%.missing"],
+    "put": ["%/put 1 *", "% 1 --if-absent *", "k --file %.missing"],
     "get": ["% %/missing *"],
     "del": ["%/missing *", "--prefix %/deleted"],
     "scan": ["% *", "% --keys-only *"],

@@ -34,9 +34,9 @@ def capped(alone, tmp_path):
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        (f"{ZEROS} ddb queue put mail -", "larger than 16 MiB"),
-        (f"{ZEROS} ddb put k - -t bytes", "larger than 16 MiB"),
-        ("ddb del k --if-value @/dev/zero", "larger than 16 MiB"),
+        (f"{ZEROS} ddb queue put mail --file -", "larger than 16 MiB"),
+        (f"{ZEROS} ddb put k --file - -t bytes", "larger than 16 MiB"),
+        ("ddb del k --if-file /dev/zero", "larger than 16 MiB"),
         ("ddb shell < /dev/zero", "more than 67,108,864 characters"),
         ("ddb get k --credentials /dev/zero", "larger than 64 MiB"),
         ("ddb consul --port 0 --token-file /dev/zero", "larger than 64 MiB"),
@@ -57,8 +57,8 @@ def test_a_node_rejects_an_oversized_join_file(capped):
 
 @pytest.mark.slow
 def test_under_a_memory_cap_small_input_works_and_large_input_reports_out_of_memory(capped):
-    assert capped("echo 1 | ddb put k - -t json --timeout 60", mib=250).stderr == ""
-    done = capped(f"{ZEROS} ddb put k - -t json", mib=250)
+    assert capped("echo 1 | ddb put k --file - -t json --timeout 60", mib=250).stderr == ""
+    done = capped(f"{ZEROS} ddb put k --file - -t json", mib=250)
     assert done.returncode == 1 and done.stderr.startswith("ddb: This process has run out of memory.")
 
 
@@ -70,7 +70,8 @@ def test_a_confirmation_prompt_reads_a_bounded_amount_of_input(monkeypatch):
 @pytest.mark.slow
 def test_whatever_a_node_can_store_is_still_read(alone, client, tmp_path):
     (tmp_path / "largest").write_bytes(b"x" * ENTRY_BYTES_MAX)
-    assert len(console.value(f"@{tmp_path}/largest", "text")) == ENTRY_BYTES_MAX
+    assert len(console.value(console.File(f"{tmp_path}/largest"), "text")) == ENTRY_BYTES_MAX
     padded = b"[1," + b" " * ENTRY_BYTES_MAX + b"2]"
-    assert ddb(alone.addresses, "put", "k", "-", "-t", "json", "--timeout", "60", stdin=padded).returncode == 0
+    ran = ddb(alone.addresses, "put", "k", "--file", "-", "-t", "json", "--timeout", "60", stdin=padded)
+    assert ran.returncode == 0
     assert client.get("k").value == [1, 2]

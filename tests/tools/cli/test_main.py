@@ -110,19 +110,19 @@ def test_bytes_pass_through_put_and_get_unchanged(server: FakeServer) -> None:
 
     server.answer = answer
     raw = bytes(range(256))
-    assert command("put", "k", "-", "--type", "bytes", server=server.address, input=raw).returncode == 0
+    assert command("put", "k", "--file", "-", "--type", "bytes", server=server.address, input=raw).returncode == 0
     assert command("get", "k", server=server.address).stdout == raw
 
 
 def test_a_dash_reads_the_value_from_standard_input(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "rev": 1}
-    command("put", "k", "-", server=server.address, input="på\n".encode())
-    command("put", "k", "-", "--type", "json", server=server.address, input=b' {"a": 1}\n')
+    command("put", "k", "--file", "-", server=server.address, input="på\n".encode())
+    command("put", "k", "--file", "-", "--type", "json", server=server.address, input=b' {"a": 1}\n')
     assert [r["value"] for r in server.requests] == ["på\n", {"a": 1}]
 
 
 def test_non_utf_8_standard_input_is_a_usage_error() -> None:
-    ran = command("put", "k", "-", input=b"\xff\xfe")
+    ran = command("put", "k", "--file", "-", input=b"\xff\xfe")
     assert (ran.returncode, ran.stdout) == (2, b"")
     assert ran.stderr == b"ddb: Standard input is not UTF-8. To store other bytes, use -t bytes.\n"
 
@@ -199,16 +199,12 @@ def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, 
     text.write_text("på\n")
     raw.write_bytes(b"\x00\xff")
     keys.write_text("one\ntwo words\n@odd\n")
-    run_here("put", "k", f"@{text}")
-    run_here("put", "k", f"@{raw}", "-t", "bytes")
-    run_here("put", "k", "@@handle")
-    run_here("put", f"@{text}", "v")
-    assert [(r["key"], r["value"]) for r in server.requests] == [
-        ("k", "på\n"), ("k", {"$b64": "AP8="}), ("k", "@handle"), ("på", "v"),
-    ]  # fmt: skip
+    run_here("put", "k", "--file", str(text))
+    run_here("put", "--file", str(raw), "k", "-t", "bytes")
+    assert [(r["key"], r["value"]) for r in server.requests] == [("k", "på\n"), ("k", {"$b64": "AP8="})]
     server.requests.clear()
-    run_here("del", f"@{keys}", "@@three")
-    assert [r["key"] for r in server.requests] == ["one", "two words", "@odd", "@three"]
+    run_here("del", "first", "--file", str(keys), "--key", "@three", "--key", "-", "last")
+    assert [r["key"] for r in server.requests] == ["first", "one", "two words", "@odd", "@three", "-", "last"]
     server.requests.clear()
     command("get", "-", server=server.address, input=b"a\nb\n")
     assert [r["key"] for r in server.requests] == ["a", "b"]
@@ -217,9 +213,9 @@ def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, 
 @pytest.mark.parametrize(
     ("argv", "code"),
     [
-        (["put", "-", "-"], 2),
-        (["put", "k", "@"], 2),
-        (["put", "k", "@/nonexistent"], 2),
+        (["put", "k", "--file", "-", "--if-file", "-"], 2),
+        (["put", "k", "--file", ""], 2),
+        (["put", "k", "--file", "/nonexistent"], 2),
     ],
 )
 def test_unreadable_input_prints_a_one_line_error(run_here: Run, argv: list[str], code: int) -> None:
@@ -350,12 +346,6 @@ def test_bad_usage_exits_2_with_a_one_line_error(run_here: Run, argv: list[str])
     ran = run_here(*argv)
     assert (ran.code, ran.out) == (2, "")
     assert re.fullmatch(r"ddb[^\n]*: [^\n]+\n", ran.err)
-
-
-@pytest.mark.parametrize("words", [("put", "k", "@channel"), ("get", "@scope/package"), ("put", "k", "@/")])
-def test_a_word_that_begins_with_an_at_sign_but_names_no_file_mentions_the_escape(run_here: Run, words) -> None:
-    ran = run_here(*words)
-    assert ran.code == 2 and "use @@ for a literal @" in ran.err
 
 
 def test_a_missing_file_prints_a_one_line_error(run_here: Run) -> None:

@@ -22,7 +22,7 @@ def value(client: Client) -> object:
 
 
 def test_put_accepts_raw_bytes_or_base64(client: Client) -> None:
-    ddb(client.servers[0], "put", KEY, "-", "--bytes", stdin=b"\x00\xff")
+    ddb(client.servers[0], "put", KEY, "--file", "-", "--bytes", stdin=b"\x00\xff")
     assert value(client) == b"\x00\xff"
     ddb(client.servers[0], "put", KEY, "AQID\nBA==\n", "-t", "base64", "--if-value", "AP8=")
     assert value(client) == b"\x01\x02\x03\x04"
@@ -56,8 +56,8 @@ def test_a_key_is_deleted_only_if_the_condition_holds(client: Client, stored: ob
 
 def test_a_condition_read_from_standard_input_applies_to_every_key(client: Client) -> None:
     client.batch([{"op": "put", "key": key, "value": "x"} for key in "ab"])
-    assert ddb(client.servers[0], "del", "-", "--if-value", "-", stdin=b"a\n").returncode == 2
-    assert ddb(client.servers[0], "del", "a", "b", "--if-value", "-", stdin=b"x").returncode == 0
+    assert ddb(client.servers[0], "del", "-", "--if-file", "-", stdin=b"a\n").returncode == 2
+    assert ddb(client.servers[0], "del", "a", "b", "--if-file", "-", stdin=b"x").returncode == 0
     assert client.count() == 0
 
 

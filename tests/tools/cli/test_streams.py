@@ -114,7 +114,7 @@ def test_closed_stdout_prints_a_one_line_error(ran: Any, line: str) -> None:
     assert ran(line, ">&-") == (1, "", CLOSED)
 
 
-@lines("put a -", "get -", "txn -", "import -", "shell")
+@lines("put a --file -", "get -", "txn -", "import -", "shell")
 @pytest.mark.proof
 def test_closed_stdin_is_an_error_rather_than_empty_input(ran: Any, server: FakeServer, line: str) -> None:
     assert ran(line, "<&-") == (1, "", CLOSED)
@@ -172,7 +172,7 @@ def test_a_command_that_the_locale_cannot_encode_prints_a_one_line_error(server:
     assert done.stderr.decode() == "ddb: true can't be run: this locale can't encode '→'.\n" and done.returncode == 126
 
 
-@pytest.mark.parametrize("line", ["put k -", "put k @FILE -t bytes", "get -", "get @FILE", "txn -"])
+@pytest.mark.parametrize("line", ["put k --file -", "put k --file FILE -t bytes", "get -", "get --file FILE", "txn -"])
 def test_an_input_without_an_end_is_refused_before_it_fills_the_memory(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], line: str
 ) -> None:

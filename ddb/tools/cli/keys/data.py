@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import sys
 from collections.abc import Iterator
@@ -19,11 +18,16 @@ from ddb.tools.cli.arguments import (
     END,
     PREFIX,
     START,
+    VALUE_OPTIONS,
     Argument,
     command,
     duration,
+    file_to_read,
     integer,
     key_range,
+    plain_key,
+    plain_key_or_stdin,
+    plain_value,
     positive,
     revision,
     utf8,
@@ -32,7 +36,9 @@ from ddb.tools.cli.console import (
     CONDITION_NOT_MET,
     NOT_FOUND,
     OK,
+    STDIN,
     WHO_STOPS,
+    File,
     UsageError,
     complain,
     one_line,
@@ -45,14 +51,19 @@ from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 lazy from ddb.protocol import hints
-lazy from ddb.tools.cli.advice import command_line
+lazy from ddb.tools.cli.advice import command_line, option
 lazy from ddb.tools.cli.keys import past, txn_fields, undo
 lazy from ddb.tools.cli.keys.type_changes import TypeWarning
 lazy from ddb.tools.cli.progress import Progress
 
 _RECIPES: Final = "ddb/"  # as in protocol/recipe_lines.py, whose import would slow the start of these commands
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
-_KEYS: Final = "a key, or - (standard input) or @FILE to read one key per line, quoted as in scan output"
+_KEYS: Final = "a key, or - to read keys from standard input"
+_KEY_OPTION: Final = Argument("--key KEY", "the key, even if it starts with @ or -", utf8, replaces="KEY")
+_KEYS_OPTIONS: Final = (
+    Argument("--key KEY …", "a key, even if it starts with @ or -", replaces="KEY"),
+    Argument("--file PATH …", "read one key per line, quoted as in scan output", file_to_read, replaces="KEY"),
+)
 _ITEM: Final = ("key", "value", "rev", "created", "version")
 _TYPE: Final = (
     Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)", default="text"),
@@ -62,6 +73,7 @@ _CONDITIONS: Final = (
     Argument("--if-absent", "only if the key does not exist"),
     Argument("--if-exists", "only if the key exists"),
     Argument("--if-value V", "only if the current value is V, parsed according to --type"),
+    Argument("--if-file PATH", "like --if-value, but read V from a file, or - for standard input", file_to_read),
     Argument("--if-rev N", "only if the key's revision is N (0 means it does not exist)", revision),
     Argument("--if-version N", "only if the key's version is N (1 after its first write)", revision),
 )
@@ -72,8 +84,10 @@ _READING: Final = (
 
 
 @command(
-    Argument("KEY", "the key, or - (standard input) or @FILE"),
-    Argument("VALUE", "the value, or - or @FILE; escape a leading @ as @@"),
+    Argument("KEY", "the key", plain_key),
+    Argument("VALUE", "the value", plain_value),
+    _KEY_OPTION,
+    *VALUE_OPTIONS,
     *_TYPE,
     Argument("--ttl TIME", "expire the key after TIME, e.g. 90s, 5m or 7d", duration),
     Argument("--keep-ttl", "keep an existing key's TTL or lease; --ttl then applies only to new keys"),
@@ -82,7 +96,8 @@ _READING: Final = (
     examples=(
         "ddb put city Oslo",
         "ddb put code/ada 4711 --ttl 5m",
-        "ddb put logo @logo.png -t bytes",
+        'ddb put --key "$name" --value "$text"',
+        "ddb put logo --file logo.png -t bytes",
         "ddb put user/7 '{\"age\":41}' -t json --if-absent",
     ),
     formats=ALL_FORMATS,
@@ -95,8 +110,8 @@ def put(client: Sender, args: argparse.Namespace) -> int:
     The value is stored as text unless you pass --type. ddb warns if text replaces a boolean or a number, or if text
     that looks like JSON replaces a value of any other type.
     """
-    _expect_one_input(args.key, args.value, args.if_value)
-    key = console.key(args.key)
+    _expect_one_input(args.value, args.if_file)
+    key = args.key
     request = {"op": "put", "key": key, "value": console.value(args.value, args.type)}
     if conditions := _conditions(args):
         request["if"] = conditions
@@ -120,10 +135,10 @@ def put(client: Sender, args: argparse.Namespace) -> int:
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
 
 
-def _expect_one_input(*arguments: str | None) -> None:
+def _expect_one_input(*arguments: str | File | None) -> None:
     """Raise UsageError if several `arguments` read standard input."""
-    if arguments.count("-") > 1:
-        raise UsageError("Only one argument can read standard input (-). Use @FILE for the others.")
+    if arguments.count(STDIN) > 1:
+        raise UsageError("Only one argument can read standard input (-). Name a file for the others.")
 
 
 def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
@@ -133,8 +148,9 @@ def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
         conditions.append({"rev": args.if_rev})
     if args.if_version is not None:
         conditions.append({"version": args.if_version})
-    if args.if_value is not None:
-        conditions.append({"value": console.value(args.if_value, args.type)})
+    for expected in (args.if_value, args.if_file):
+        if expected is not None:
+            conditions.append({"value": console.value(expected, args.type)})
     if args.if_exists:
         conditions.append({"exists": True})
     if args.if_absent:
@@ -155,7 +171,8 @@ def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
 
 
 @command(
-    Argument("KEY …", _KEYS),
+    Argument("KEY …", _KEYS, plain_key_or_stdin),
+    *_KEYS_OPTIONS,
     Argument("--rev R", "show the key as it was at revision R", positive),
     *_READING,
     examples=("ddb get city", "ddb get logo > logo.png", "ddb get city --rev 12", "ddb get city motto -o table"),
@@ -225,7 +242,8 @@ def _say_value(value: Any) -> None:
 
 
 @command(
-    Argument("[KEY …]", _KEYS),
+    Argument("[KEY …]", _KEYS, plain_key_or_stdin),
+    *_KEYS_OPTIONS,
     Argument("--prefix PREFIX", "delete all keys with this prefix", utf8),
     Argument("--all", "delete every key in the cluster"),
     *_TYPE,
@@ -242,8 +260,7 @@ def del_(client: Sender, args: argparse.Namespace) -> int:
     In a terminal, deleting a prefix prints the `ddb undo` command that restores it. Deleting keys under ddb/ removes
     locks, queues and jobs, even if they are in use.
     """
-    if args.if_value == "-":
-        _expect_one_input(*args.key, args.if_value)
+    _expect_one_input(*args.key, args.if_file)
     conditions = _conditions(args)
     is_range = args.all or args.prefix is not None
     if is_range == bool(args.key) or (args.all and args.prefix is not None) or (is_range and conditions):
@@ -373,8 +390,9 @@ def count(client: Sender, args: argparse.Namespace) -> int:
 
 
 @command(
-    Argument("KEY", "the key", utf8),
+    Argument("KEY", "the key", plain_key),
     Argument("[BY]", "the amount to add (default: 1)", integer, default=1),
+    _KEY_OPTION,
     Argument("--ttl TIME", "if the key is new, expire it after TIME", duration),
     examples=("ddb incr visits", "ddb incr visits 5", "ddb incr calls/ada --ttl 60"),
     formats=ALL_FORMATS,
@@ -382,7 +400,7 @@ def count(client: Sender, args: argparse.Namespace) -> int:
 )
 def incr(client: Sender, args: argparse.Namespace) -> int:
     """Increment an integer and show the result."""
-    key = console.key(args.key)
+    key = args.key
     try:
         reply = client.call({"op": "incr", "key": key, "by": args.by, **given(ttl=args.ttl)})
     except BadRequest as error:
@@ -395,13 +413,15 @@ def incr(client: Sender, args: argparse.Namespace) -> int:
 
 def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -> str:
     """Advice for a `key` that holds text. Its command changes only the type, and only of the value that was `found`."""
-    if key == "-" or "\0" in key or not re.fullmatch(r"0|-?[1-9][0-9]{0,99}", found["value"]):
+    if not re.fullmatch(r"0|-?[1-9][0-9]{0,99}", found["value"]):
         return "To store a number, write it with -t json."
     options = ["-t", "json", "--if-rev", str(found["rev"])]
     if "ttl" in found or found.get("lease"):
         options.append("--keep-ttl")
-    word = f"@{key}" if key.startswith("@") else key
-    return f"To store a number: {command_line(args, 'put', [word, found['value']], options)}"
+    words = [key, found["value"]]
+    if key.startswith(("@", "-")):
+        words, options = [], [*option("--key", key), *option("--value", found["value"]), *options]
+    return f"To store a number: {command_line(args, 'put', words, options)}"
 
 
 @command(
@@ -425,11 +445,8 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
     """
     if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, then press Ctrl-D. See `ddb txn --help` for an example.")
-    is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")
-    if is_name:
-        os.stat(expanded(args.txn))  # a missing file is reported without the advice for @NAME
-    text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
-    request = txn_fields.request_in(text)
+    source = args.txn if args.txn.lstrip().startswith("{") else File(expanded(args.txn))
+    request = txn_fields.request_in(console.text_to_parse(source))
     reply = client.call(request)
     operations = request.get("then" if reply["succeeded"] else "else") or []
     if any("value" in operation for operation in operations):

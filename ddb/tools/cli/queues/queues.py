@@ -23,7 +23,7 @@ from ddb.tools.admin import queue_summary, recipes
 from ddb.tools.admin.queue_summary import ADVISED_ITEMS_MAX, Summary
 from ddb.tools.cli import console
 from ddb.tools.cli.advice import command_line
-from ddb.tools.cli.arguments import Action, Argument, command, options_of, positive, utf8
+from ddb.tools.cli.arguments import VALUE_OPTIONS, Action, Argument, command, options_of, plain_value, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import ERROR, OK, WHO_STOPS, NotFound, UsageError, complain, say_json, say_who_stops
 from ddb.tools.cli.formats import ALL_FORMATS, show_row
@@ -38,6 +38,7 @@ lazy from ddb.tools.cli.queues import queue_worker  # needs Unix
 SHOWN_ITEMS: Final = 20
 _NUMBER: Final = Argument("NUMBER", "an item's number", whole(1, WHOLE_MAX))
 _PUT_OPTIONS: Final = (
+    *VALUE_OPTIONS,
     Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)"),
     Argument("--priority N", f"0 runs first, {PRIORITY_MAX} last (default: {PRIORITY})", whole(0, PRIORITY_MAX)),
     Argument("--delay TIME", "delay the item, e.g. by 90s, 5m or 7d", seconds(0, 1e9)),
@@ -62,15 +63,7 @@ _ACTIONS: Final = (
         (Argument("--limit N", f"show at most N items per state (default: {SHOWN_ITEMS})", positive),),
         exit_codes="3 if the queue or item does not exist",
     ),
-    Action(
-        "put",
-        "QUEUE VALUE",
-        """Add an item.
-
-        VALUE can be - for standard input, or @FILE.
-        """,
-        _PUT_OPTIONS,
-    ),
+    Action("put", "QUEUE VALUE", "Add an item.", _PUT_OPTIONS),
     Action(
         "retry",
         "QUEUE [NUMBER …]",
@@ -153,14 +146,15 @@ def _check(args: argparse.Namespace) -> None:
     """Raise UsageError if the words or the options don't fit the action."""
     action = next(one for one in _ACTIONS if one.name == args.choice)
     usage, options = action.operands, [one.name for one in action.arguments]
-    required = sum(word.isalpha() for word in usage.split())
-    given = (args.queue is not None) + len(args.argument)
-    if given < required or (given > len(usage.split()) and "…" not in usage):
-        raise UsageError(f"Usage: ddb queue {args.choice} {usage}".rstrip())
     for option in options_of(_ACTIONS):
         if option.name not in options and getattr(args, option.name) is not option.default:
             name = f"ddb queue {action.name}"
-            raise UsageError(f"`{name}` has no option {option.flags[-1]}. See `{name} --help`.")
+            flags = " or ".join(one.flags[-1] for one in options_of(_ACTIONS) if one.name == option.name)
+            raise UsageError(f"`{name}` has no option {flags}. See `{name} --help`.")
+    required = sum(word.isalpha() for word in usage.split())
+    given = (args.queue is not None) + len(args.argument) + (args.value is not None)
+    if given < required or (given > len(usage.split()) and "…" not in usage):
+        raise UsageError(f"Usage: ddb queue {args.choice} {usage}".rstrip())
 
 
 # ------------------------------------------------------------------ showing
@@ -219,7 +213,8 @@ def _summary(client: Client, queue: Queue) -> Summary:
 
 
 def _put(client: Client, queue: Queue, args: argparse.Namespace) -> int:
-    value = from_wire(console.value(args.argument[0], args.type or "text"))
+    given = plain_value(args.argument[0]) if args.argument else args.value
+    value = from_wire(console.value(given, args.type or "text"))
     number = queue.put(value, priority=PRIORITY if args.priority is None else args.priority, delay_s=args.delay)
     return show_row(args, {"ok": True, "number": number}, f"item {number}", "number", number=number)
 

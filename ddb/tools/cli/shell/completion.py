@@ -199,7 +199,9 @@ def _positional(one: Command, words: Sequence[str]) -> Argument | None:
         option = one.option(word)
         count += option is None and not skip
         skip = not skip and option is not None and bool(option.value)
-    left = one.positionals[count:] or [last for last in one.positionals[-1:] if last.is_many]
+    replaced = {option.name for option in map(one.option, words) if option and option.replaces}
+    unnamed = [argument for argument in one.positionals if argument.is_many or argument.name not in replaced]
+    left = unnamed[count:] or [last for last in one.positionals[-1:] if last.is_many]
     return left[0] if left else None
 
 

@@ -196,7 +196,7 @@ def test_ctrl_c_ends_a_script(monkeypatch: pytest.MonkeyPatch, line: str) -> Non
 
 
 def test_a_command_in_a_script_cannot_consume_the_script_as_standard_input(client: Client) -> None:
-    refused = ["put city -", "put -- city -", "put city Rome --if-value=-", "get -", "del -", "txn", "import -"]
+    refused = ["put city --file -", "put city Rome --if-file=-", "get -", "del -", "txn", "import -"]
     ran = script(client, "\n".join([*refused, "export - -q", "lock a -- echo -", "get city"]))
     assert ran.stderr == "ddb: Standard input is the script itself. Read a file instead.\n" * len(refused)
     assert ran.stdout.splitlines()[-2:] == ["-", "<city>"] and '{"key":"city","value":"<city>"}' in ran.stdout
@@ -244,7 +244,7 @@ def test_a_tilde_is_the_home_directory_in_the_names_of_files_only(
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "v").write_text("from a file")
-    lines = ["put ~/a ~/v", "put ~/b @~/v", "export ~/all.jsonl --prefix ~/", "import ~/all.jsonl --into copy"]
+    lines = ["put ~/a ~/v", "put ~/b --file ~/v", "export ~/all.jsonl --prefix ~/", "import ~/all.jsonl --into copy"]
     ran = script(client, "\n".join(lines))
     assert ran.returncode == 0 and (tmp_path / "all.jsonl").exists(), ran.stderr
     assert {item.key: item.value for item in client.scan("copy")} == {"copy~/a": "~/v", "copy~/b": "from a file"}
