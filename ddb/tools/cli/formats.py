@@ -1,7 +1,8 @@
 """The formats of `--output`: a table for people, CSV for spreadsheets, and raw values for programs.
 
 Invariants:
-- A table shows printable strings as they are, and all other values as JSON. CSV shows every string as it is.
+- A table shows printable strings as they are, and all other values as JSON. CSV shows a string as it is, unless
+  a spreadsheet would run it as a formula. Then it gets a leading apostrophe, which `restored` can remove again.
 - At a terminal, a table quotes a stored value that is text but reads as JSON, and says when a key expires.
 - The raw format has only the value: a string as UTF-8, bytes unchanged, and anything else as JSON.
 - At a terminal, CSV and the raw format escape control characters, except in stored values.
@@ -12,9 +13,9 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import csv
 import math
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -29,6 +30,10 @@ from ddb.util.terminal import escaped, wants_colour
 VARIABLE_BYTES_MAX: Final = 100_000
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
 _STORED: Final = ("value", "old", "new")  # the columns that hold the value of a key
+# Spreadsheets skip blanks and NUL, and run what starts with = + - or @. But -5, +1.5% and --- are no formulas.
+_FORMULA: Final = re.compile(r"(?s)'*[\s\0]*(?![-+]+\s*\Z|[-+][0-9.,]+(?:[eE][-+]?[0-9]+)?%?\s*\Z)[-+=@].")
+# A spreadsheet may also split at semicolons and tabs. Without quotes, it would then find a formula in a;=1.
+_NEEDS_QUOTES: Final = re.compile(r'[",;\t\r\n]')
 
 Row = Mapping[str, Any]
 """One row of output, by column name. A missing column means an empty cell, while None means the JSON value null."""
@@ -77,10 +82,21 @@ class Sheet:
         return value if isinstance(value, str) and value.isprintable() else printable_json(value)
 
     def _show_csv(self, rows: Sequence[Row]) -> None:
-        writer = csv.writer(sys.stdout)  # its default dialect is RFC 4180
-        if not self._has_heading:
-            writer.writerow(self._columns)
-        writer.writerows([_text(row.get(name, "")) for name in self._columns] for row in rows)
+        lines = [] if self._has_heading else [self._columns]
+        lines += [[_text(row.get(name, "")) for name in self._columns] for row in rows]
+        sys.stdout.writelines(",".join(map(_csv_cell, line)) + "\r\n" for line in lines)
+
+
+def _csv_cell(text: str) -> str:
+    """Encode a cell as in RFC 4180, so that a spreadsheet finds no formula in it."""
+    if _FORMULA.match(text):  # '=1 gets another apostrophe too, or it would be restored as =1
+        text = f"'{text}"
+    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
+
+
+def restored(cell: str) -> str:
+    """The text that `--output csv` has written as `cell`."""
+    return cell.removeprefix("'") if _FORMULA.match(cell) else cell
 
 
 def _with_names_escaped(row: Row) -> Row:

@@ -50,7 +50,7 @@ def test_csv_prints_strings_verbatim_and_other_values_as_json(client: Client) ->
         "日本": '{"a":[1,"\\u001b[2J"]}',
     }
     assert list(rows(client, "scan", "--keys-only")[0]) == ["key", "rev", "created", "version"]
-    assert printed(client, "scan", "nothing", "-o", "csv") == b"key,value,rev,created,version\r\n"
+    assert printed(client, "scan", "nothing", "-o", "csv") == b"key,value,rev,created,version,type\r\n"
 
 
 def test_raw_output_prints_only_the_value(client: Client) -> None:

@@ -334,6 +334,8 @@ def scan(client: Sender, args: argparse.Namespace) -> int:
 
     Text is printed as is, and other values as JSON. Keys and text containing control characters are quoted, as is text
     that looks like JSON.
+
+    With -o csv, the last column is `type` (text or json), from which `ddb import` restores every value exactly.
     """
     if args.json:
         console.say_pages(args, _pages(client, args), "items")
@@ -341,10 +343,10 @@ def scan(client: Sender, args: argparse.Namespace) -> int:
     if args.keys_only:
         sheet = sheet_for(args, [name for name in _ITEM if name != "value"], "key")
     else:
-        sheet = sheet_for(args, _ITEM, "value")
+        sheet = sheet_for(args, (*_ITEM, "type") if args.output == "csv" else _ITEM, "value")
     for page in _pages(client, args):
         if sheet:
-            sheet.show(page["items"])
+            sheet.show([{**one, "type": "text" if type(one.get("value")) is str else "json"} for one in page["items"]])
         else:
             _show_items(page["items"], args.keys_only)
     if not page["items"]:

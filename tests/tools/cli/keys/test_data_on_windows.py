@@ -32,7 +32,7 @@ def test_the_data_commands_work(client: Client, tmp_path: Path) -> None:
     script = "\r\n".join(lines).encode("utf-16")
     ran = subprocess.run(argv, input=script, cwd=tmp_path, env=environment(), capture_output=True, timeout=60)
     assert ran.returncode == 0, ran.stderr
-    assert "\n1\nkey,value,rev,created,version\r\na,🌊,".encode() in ran.stdout
+    assert "\n1\nkey,value,rev,created,version,type\r\na,🌊,".encode() in ran.stdout
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
 
 

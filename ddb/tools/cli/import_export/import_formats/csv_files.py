@@ -3,6 +3,9 @@
 The header is the first row that has the cells `key` and `value`, in upper or lower case. The separator is taken from
 that row. Rows above it count as a title and are skipped, as are empty rows. Every cell is stored as a string, so 007
 and 1,5 keep their form.
+
+The exception is a file from `ddb scan -o csv`, whose `type` column says text or json. Its values get their types back,
+and its cells lose the apostrophe that kept a spreadsheet from running them.
 """
 
 from __future__ import annotations
@@ -13,12 +16,16 @@ import io
 import itertools
 import re
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from ddb.tools.cli.console import UsageError, parse_json
+from ddb.tools.cli.formats import restored
 from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, listed, shown
 
 TITLE_LINES_MAX: Final = 100
 USUAL: Final = ",;\t|"
+TYPES: Final = frozenset({"text", "json"})
+OF_SCAN: Final = frozenset({"rev", "created", "version", "type"})  # the columns of a scan after `key` and `value`
 EXAMPLE: Final = "Start the file with the line key,value followed by rows like city,Oslo."
 # Finds the character after `key` or `value`. It does not match `key: ` and `key =`, which are YAML and TOML.
 _SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *+(?!: )([^\w"=\r\n])', re.IGNORECASE)
@@ -59,23 +66,61 @@ def read(text: str) -> Document:
     key_at, value_at = heading.cells.index("key"), heading.cells.index("value")
     document = Document("csv", [], _title_notes(text, heading))
     left_out: set[int] = set()
+    type_at = _type_column(text, heading)
     for row, line in _rows(text, heading):
-        if [cell.strip().lstrip("\ufeff").lower() for cell in row] == heading.cells:
+        if _is_heading(row, heading):
             document.notes.append(f"Line {line} repeats the header and was skipped.")
             continue
         if any(map(str.strip, row[len(heading.cells) :])):
             example = f'"a{heading.separator}b"'
             raise Refused(f"The row has more cells than the header. Put a cell like {example} in quotes.", line)
-        if len(row) <= max(key_at, value_at) or not row[key_at].strip():
+        if len(row) <= max(key_at, value_at) or not (row[key_at].strip() if type_at is None else row[key_at]):
             example = heading.separator.join(("city", "Oslo"))
             raise Refused(f"The row {shown(row)} lacks its key or value. Write it like {example}.", line)
-        document.entries.append(Entry({"key": row[key_at], "value": row[value_at]}, line))
+        key, value = row[key_at], row[value_at]
+        if type_at is not None:
+            key, value = restored(key), _typed(restored(value), _type_in(row, type_at), line)
+        document.entries.append(Entry({"key": key, "value": value}, line))
         left_out.update(at for at, cell in enumerate(row) if cell.strip())
+    if type_at is not None:
+        left_out = {at for at in left_out if heading.cells[at] not in OF_SCAN}
     if left_out := left_out - {key_at, value_at}:
         names = (heading.cells[at] or f"column {at + 1}" for at in sorted(left_out))
         document.notes.append(f"These columns were left out: {listed(names)}.")
     document.refuse_duplicates()
     return document
+
+
+def _is_heading(row: list[str], heading: Heading) -> bool:
+    return [cell.strip().lstrip("\ufeff").lower() for cell in row] == heading.cells
+
+
+def _type_column(text: str, heading: Heading) -> int | None:
+    """The index of the `type` column that `ddb scan` has written, if any. Other programs use that name too, so the
+    file must have the other columns of a scan, or only its types."""
+    if "type" not in heading.cells:
+        return None
+    at = heading.cells.index("type")
+    if OF_SCAN.issubset(heading.cells):
+        return at
+    types = {_type_in(row, at) for row, _ in _rows(text, heading) if not _is_heading(row, heading)} - {""}
+    return at if types and types <= TYPES else None
+
+
+def _type_in(row: list[str], at: int) -> str:
+    return row[at].strip().lower() if at < len(row) else ""
+
+
+def _typed(cell: str, kind: str, line: int) -> Any:
+    """The value of `cell`, whose type is `kind`. A row that a user has added without a type is text."""
+    if kind and kind not in TYPES:
+        raise Refused(f"The type {shown(kind)} is unknown. Write text or json.", line)
+    if kind != "json":
+        return cell
+    try:
+        return parse_json(cell.lower() if cell in ("TRUE", "FALSE") else cell, "The value")  # as spreadsheets save it
+    except UsageError as error:
+        raise Refused(f"{error.message} To store {shown(cell)} as it is, change its type to text.", line) from None
 
 
 def _lines(text: str) -> Iterator[str]:
