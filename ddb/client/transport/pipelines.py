@@ -22,6 +22,7 @@ from ddb.client.transport.steps import (
 from ddb.errors import (
     BadRequest,
     DdbError,
+    SessionExpired,
     Unauthorized,
     Unreachable,
 )
@@ -59,6 +60,7 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
             sent = left
             answers = yield from first.exchange(attempt)
             left = _settle(attempt.address, dict(zip(sent, answers, strict=True)), outcomes)
+            left = _stop_after_expiry(left, outcomes)
             # An unanswered write that won't be resent may still arrive. Wait until it has expired, or it could
             # overwrite the later writes, which now go to another node.
             yield from outwait(first, [one for call in sent if not call.may_resend for one in call.unanswered])
@@ -77,7 +79,17 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
                         outcomes |= {call: error for call in left if call.first_unknown_outcome is None}
                     return [outcomes.get(call, reason) for call in calls]
                 yield from outwait(first, first.unanswered)
+                left = _stop_after_expiry(left, outcomes)
     return [outcomes[call] for call in calls]
+
+
+def _stop_after_expiry(left: list[Call], outcomes: dict[Call, Outcome]) -> list[Call]:
+    """Return the calls in `left` that may still be sent. If an expired session has refused a write, the writes of other
+    sessions must not overtake it. They fail likewise, so that the caller can send them all in a new session."""
+    error = next((one for one in outcomes.values() if isinstance(one, SessionExpired) and one.definite), None)
+    stopped = {call: error for call in left if error and call.is_in_session and call.first_unknown_outcome is None}
+    outcomes |= stopped
+    return [call for call in left if call not in stopped]
 
 
 def _settle(address: str, answers: Mapping[Call, Answer], outcomes: dict[Call, Outcome]) -> list[Call]:

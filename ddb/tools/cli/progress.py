@@ -10,7 +10,7 @@ from typing import Any, Final, TextIO
 
 from ddb.client.bare import Sender
 from ddb.client.retrying import is_transient
-from ddb.errors import DdbError
+from ddb.errors import DdbError, SessionExpired, SessionLost
 from ddb.util.terminal import safe_for
 
 LINES_S: Final = 10.0  # the least time between two progress lines in a file or a pipe
@@ -77,10 +77,14 @@ def insist(
     The request must be idempotent, because it is also retried if its outcome is unknown.
     """
     deadline = time.monotonic() + patience_s
+    may_be_applied = False
     while True:
         try:
             return client.call(request, at=at, timeout_s=min(CALL_S, max(deadline - time.monotonic(), 0.001)))
         except DdbError as error:
+            if may_be_applied and isinstance(error, SessionExpired):
+                raise SessionLost(error.message) from None
+            may_be_applied |= not error.definite
             if not is_transient(error) or time.monotonic() + PAUSE_S > deadline:
                 raise
             show(f"waiting for the cluster: {error.message}")

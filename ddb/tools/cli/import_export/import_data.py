@@ -28,7 +28,7 @@ from typing import Any, Final
 from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import ROOT, replaced_log
-from ddb.errors import BadRequest, Compacted, DdbError, TooLarge
+from ddb.errors import BadRequest, Compacted, DdbError, SessionExpired, TooLarge
 from ddb.protocol.queue_keys import QUEUES
 from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say_verbatim
@@ -47,7 +47,6 @@ BATCH_OPS: Final = 1000
 TXN_OPS: Final = 500  # items need a txn, whose reply must fit into a session even at feature level 1
 BATCH_BYTES: Final = 1 << 20
 SAVED_EVERY_S: Final = 0.5
-SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, since the nodes drop it after an hour
 
 
 @command(
@@ -218,7 +217,6 @@ class Importer:
         self._has_sent = False
         self._saved_at = 0.0
         self._session = self._number = 0
-        self._session_used_at = float("-inf")
 
     def __enter__(self) -> Importer:
         require_upgraded(self._client)
@@ -290,16 +288,20 @@ class Importer:
 
     def _send(self, ops: list[dict[str, Any]], conditions: list[dict[str, Any]]) -> bool:
         """Apply `ops` atomically and exactly once, if the `conditions` hold. Returns whether they did."""
-        # If the input is a slow pipe, the session may have been idle long enough to expire soon.
-        if time.monotonic() - self._session_used_at > SESSION_IDLE_S:
-            self._open_session()
         self._number += 1
         self._has_sent = True
         if len(ops) == 1:  # without a batch around it, even a value of the maximum size fits
             request = {**ops[0], "if": conditions} if conditions else ops[0]
         else:
             request = {"op": "txn", "if": conditions, "then": ops} if conditions else {"op": "batch", "ops": ops}
-        reply = self._call({**request, "client": self._session, "seq": self._number})
+        try:
+            reply = self._call({**request, "client": self._session, "seq": self._number})
+        except SessionExpired as error:
+            # A purge ends sessions, and so does an idle hour. After a restore, the earlier batches may be gone, too.
+            if not error.definite or str(self._call({"op": "status"})["cluster"]) != self._identity["cluster"]:
+                raise
+            self._open_session()
+            return self._send(ops, conditions)
         if reply.get("succeeded", reply.get("applied")) is False:
             return False
         self._rev = reply["rev"]
@@ -308,9 +310,7 @@ class Importer:
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send a request, with retries."""
-        reply = insist(self._client, request, self._patience_s, self._show)
-        self._session_used_at = time.monotonic()
-        return reply
+        return insist(self._client, request, self._patience_s, self._show)
 
     def _open_session(self) -> None:
         self._session, self._number = self._call({"op": "session_open"})["client"], 0
