@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,7 +28,9 @@ from ddb.engine.checkpoint_schedule import CheckpointSchedule, changed_bytes_max
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.protocol.codec import begins_cluster
+from ddb.protocol.commands import prefix_end
 from ddb.protocol.messages import Batch
+from ddb.protocol.recipe_lines import ROOT
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica import Replica
 from ddb.state.history import RECORD_REV, History
@@ -237,9 +240,15 @@ class Checkpoints:
         else:
             self._begin(applied)
 
-    def purge(self, key: str) -> Checkpoint:
-        """Begin a checkpoint that drops the versions of `key` and the history up to its last change, and then rewrites
-        the file. No other checkpoint may be running. Raises ReadOnly if this might fill the disk."""
+    def knows(self, start: str, end: str | None) -> bool:
+        """Whether a key in the range exists, or has a change in the history or the versions."""
+        applied = self._replica.machine.applied
+        changes = self._history.backwards(applied + 1, start, end)
+        return any(chain(changes, self._history.versions(0, applied, start, end, True), self._store.rows(start, end)))
+
+    def purge(self, start: str, end: str | None) -> Checkpoint:
+        """Begin a checkpoint that drops the versions of the keys in the range and the history up to their last change,
+        and then rewrites the file. No other checkpoint may be running. Raises ReadOnly if this might fill the disk."""
         store = self._store
         applied = self._replica.machine.applied
         # The checkpoint needs space for its changes in the file and in SQLite's write-ahead log. Then comes the copy.
@@ -247,13 +256,15 @@ class Checkpoints:
         needed = int(growth + FREE_SPACE_FACTOR * (store.disk.size(store.handle) + growth))
         if (lacking := needed - store.disk.free_bytes(store.path.parent)) > 0:
             raise ReadOnly(f"The disk needs {(lacking >> 20) + 1:,} MiB more free space to rewrite the snapshot.")
-        last = next(self._history.backwards(applied + 1, key, key + "\0"), None)
+        # A recipe may have moved the value to another of its keys, as a queue does with an item that has failed.
+        changed = (ROOT, prefix_end(ROOT)) if start.startswith(ROOT) else (start, end)
+        last = next(self._history.backwards(applied + 1, *changed), None)
         floor = self._history.floor if last is None else last[RECORD_REV]
         self._history.forget(floor)
-        store.versions.add_gap([key], floor)
-        return self._begin(applied, floor, key)
+        store.versions.add_gap([start], floor)
+        return self._begin(applied, floor, (start, end))
 
-    def _begin(self, applied: int, floor: int = 0, purged: str | None = None) -> Checkpoint:
+    def _begin(self, applied: int, floor: int = 0, purged: tuple[str, str | None] | None = None) -> Checkpoint:
         store = self._store
         term = self._raft.log.term_at(applied)
         invariant(term is not None, "the log still has the last applied entry")

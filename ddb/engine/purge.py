@@ -1,12 +1,13 @@
-"""Purging: a member erases the earlier values of one key from its own files. `ddb purge` asks each member in turn.
+"""Purging: a member erases the earlier values of some keys from its own files. `ddb purge` asks each member in turn.
 
 An old value may be in the log, the history, the versions, the snapshot's free pages, and copies of the snapshot. None
-of these is replicated state, so a member can drop them by itself.
+of these is replicated state, so a member can drop them by itself. It may also be in a reply that a session stores,
+which goes only when the leader ends that session. So the leader must be purged first.
 
 Invariants:
 - A purge only combines a checkpoint, a replacement of the snapshot and a log compaction. So a crash loses no data.
-- A reply means that all those places are clean. It names two others: the replies that sessions store, which go only
-  when the session ends, and the `set-aside` folders, which belong to the operator.
+- A reply means that all those places are clean. It names all other files, which belong to the operator.
+- A node that was no member during a purge needs a snapshot when it returns, and then drops its old log.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from ddb.engine.backup_copy import BackupCopy
 from ddb.engine.checkpoints import Checkpoints
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.snapshot_transfer import SnapshotTransfer
-from ddb.errors import DdbError, Overloaded, ReadOnly, Timeout
-from ddb.protocol.commands import prepare, prepare_read
-from ddb.protocol.grammar import KEY
+from ddb.errors import BadRequest, DdbError, Overloaded, ReadOnly, Timeout
+from ddb.protocol.commands import prepare
 from ddb.protocol.waiter import Continuation, Waiter
 from ddb.replica.replica import Replica
-from ddb.state.table import REV, VALUE
+from ddb.state.history import key_range
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log
 from ddb.store import Store
 
 NO_EFFECT: Final = {"op": "session_close", "client": 1}  # revision 1 never opens a session
+VALUE_FIELD: Final = b'"value":'  # every reply that shows a stored value has this field
 
 Steps = Generator[None, None, Any]
 """Work that yields whenever it has to wait, and continues at the next tick."""
@@ -49,14 +50,20 @@ class Purger:
     backup: BackupCopy
     lease_expiry: LeaseExpiry
     _running: list[tuple[Steps, Waiter]] = field(default_factory=list)
+    _void_segment: int = 0  # the number of the latest segment that was found to have no entries left
 
     def answer(self, request: dict[str, Any], responder: Waiter) -> None:
         """Handle `purge`."""
-        key = prepare_read({"op": "get", "key": request.get("key")})[KEY]
-        self._running.append((self._purge(key, request.get("end_sessions") is True, responder), responder))
+        if not (request.get("key") or request.get("prefix")):
+            raise BadRequest("Specify the `key` or the `prefix` to purge. It must not be empty.")
+        self._running.append((self._purge(responder, **key_range(request)), responder))
 
     def tick(self, now: float) -> None:
-        """Continue the running purges."""
+        """Continue the running purges, and drop a log that a snapshot has replaced."""
+        oldest, *newer = self.log.segments
+        if newer and not oldest.places and oldest.number != self._void_segment:
+            self._void_segment = oldest.number
+            self.checkpoints.compact(self.replica.raft.log.base_index)
         for steps, responder in self._running:
             try:
                 if now >= responder.reply_by:
@@ -66,10 +73,12 @@ class Purger:
                 responder.fail(error)
         self._running = [(steps, responder) for steps, responder in self._running if not responder.done]
 
-    def _purge(self, key: str, ends_sessions: bool, responder: Waiter) -> Steps:
+    def _purge(self, responder: Waiter, start: str, end: str | None) -> Steps:
         yield from self._write(responder.reply_by)
-        if ends_sessions and self.replica.state.is_leader:
-            self.lease_expiry.end_sessions(self._sessions_with_old_values(key))
+        if self.replica.state.is_leader:
+            # Not every reply names the key of its value, so each session that stores any value ends.
+            replies = self.replica.machine.sessions.replies()
+            self.lease_expiry.end_sessions(sorted({client for client, reply in replies if VALUE_FIELD in reply}))
 
         # The log is dropped a segment at a time, and never its active one. Only a write makes it begin a new segment.
         old_segment = self.log.segments[-1].number
@@ -80,7 +89,8 @@ class Purger:
 
         while self.store.checkpointing or self.replica.state.corrupt or self.replica.machine.applied < rev:
             yield
-        checkpoint = self.checkpoints.purge(key)
+        is_found = self.checkpoints.knows(start, end)
+        checkpoint = self.checkpoints.purge(start, end)
         while self.store.checkpointing:
             yield
         if checkpoint.new is None:
@@ -91,18 +101,9 @@ class Purger:
         while self.log.segments[0].number <= old_segment:
             self.checkpoints.compact(rev)  # this spares the entries that a member needs to catch up, for a minute
             yield
-        sessions = self._sessions_with_old_values(key)
-        folders = [strict_json.printable(str(folder)) for folder in self.data.set_aside_folders()]
-        responder.reply(strict_json.encode({"ok": True, "rev": rev, "sessions": sessions, "folders": folders}))
-
-    def _sessions_with_old_values(self, key: str) -> list[int]:
-        """The sessions with a stored reply that may show an earlier value of `key`."""
-        row = self.store.row(key)
-        current = b'"value":%b,"rev":%d' % (row[VALUE], row[REV]) if row else b'"value":null,"rev":0'
-        # A transaction's reply names the keys that it has read. The reply to a failed condition does not name its key.
-        signs = (b'"key":%b,"value":' % strict_json.encode_string(key), b',"found":true,"value":')
-        replies = ((client, reply.replace(current, b"")) for client, reply in self.replica.machine.sessions.replies())
-        return sorted({client for client, reply in replies if any(sign in reply for sign in signs)})
+        folders = [strict_json.printable(str(path)) for path in self.data.other_files()]
+        reply = {"ok": True, "rev": rev, "id": self.replica.raft.id, "found": is_found}
+        responder.reply(strict_json.encode({**reply, "sessions": [], "folders": folders}))
 
     def _write(self, deadline: float) -> Steps:
         """Write an entry, and wait until this member has saved and applied it. Returns its revision."""

@@ -62,7 +62,6 @@ _JSON: Final = {
     "to": "the last revision",
     "previous": "true: also show what each change replaced",
     "versions": "true: also list the versions kept from before `oldest`",
-    "end_sessions": "true: the leader also ends sessions that may hold such a value",
     "gaps": "true: also say where versions may be missing",
     "ops": "a list of puts and deletes",
     "then": "the operations to run if all conditions hold",

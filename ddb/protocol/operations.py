@@ -259,7 +259,7 @@ _THIS_NODE: Final = {
     "scrub": _query(Who.ADMINISTRATORS, local=True).described("Check the node's on-disk snapshot for damage."),
     "snapshot": _query(Who.ADMINISTRATORS, local=True).described("Update the node's on-disk snapshot."),
     "purge": _query(Who.ADMINISTRATORS, local=True).described(
-        "Erase a key's earlier values from this node.", "KEY end_sessions?", "password"
+        "Erase the earlier values of keys from this node.", "KEY? prefix?", "password"
     ),
     "backup": _query(Who.ADMINISTRATORS, local=True).described(
         "Fetch one chunk of a backup.", "copy offset? done?", "copy=7"

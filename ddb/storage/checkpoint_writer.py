@@ -110,9 +110,10 @@ class Checkpoint:
                 return self.write()
         raise failure
 
-    def write_without(self, key: str) -> None:
-        """Like `write`, but drop the versions of `key`. Then make a `new` database without a trace of deleted rows."""
-        self._versions = self._versions._replace(purged=key)
+    def write_without(self, keys: tuple[str, str | None]) -> None:
+        """Like `write`, but drop the versions of a range of `keys`. Then make a `new` database without a trace of
+        deleted rows."""
+        self._versions = self._versions._replace(purged=keys)
         self.write()
         if self.new is not None:
             return  # it has neither history nor versions

@@ -66,6 +66,10 @@ HOST_FILES: Final = frozenset(
     }
 )
 """Files that hold no replicated data. They stay in place when `set_aside` moves the rest into a folder."""
+_OWN_FILE: Final = re.compile(
+    r"log|private|secured|running|(state|backup|incoming|outgoing)\.db(-wal|-shm|-journal|\.new)?|certificate-\w+\.pem"
+    r"|(identity|restored|backup|network|registry|certificate)\.(json|new)"
+)
 START: Final = re.compile(r"[0-9]{1,9}-[\w.]{1,16}")
 
 log = logging.getLogger(__name__)
@@ -239,6 +243,11 @@ class DataDirectory:
         self._move_aside(folder.name)
         self.change(aside=None)
         return folder
+
+    def other_files(self) -> list[Path]:
+        """The files and folders that the node does not manage, such as data that was set aside, or a backup."""
+        names = sorted(self._disk.list(self.path))
+        return [self.path / name for name in names if name not in HOST_FILES and not _OWN_FILE.fullmatch(name)]
 
     def set_aside_folders(self) -> list[Path]:
         """The folders with data that was set aside."""

@@ -138,6 +138,7 @@ class Log:
             self._waiting.append((hard_state, encode(hard_state)))
         if reset is not None:
             self._cut(reset)
+            self.begin_segment()  # the old entries may hold values that were purged meanwhile (engine/purge.py)
         for batch in batches:
             first = batch.first
             term = batch.term

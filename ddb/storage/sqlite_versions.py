@@ -62,7 +62,7 @@ class Update(NamedTuple):
     gaps: VersionGaps
     expired_ms: int
     bytes_max: int
-    purged: str | None = None  # this key loses all its versions
+    purged: tuple[str, str | None] | None = None  # the keys in this range lose all their versions
 
 
 def exists(connection: sqlite3.Connection) -> bool:
@@ -94,7 +94,9 @@ def write(connection: sqlite3.Connection, update: Update) -> VersionGaps:
     connection.execute(COMPLETE_HEADERS, (last_id,))
     connection.execute(DROP_UNCHANGED, (last_id,))
     connection.execute(DROP_SURPLUS, (last_id,))
-    connection.execute("DELETE FROM versions WHERE key = ?", (update.purged,))
+    if update.purged is not None:
+        where, bounds = in_range(*update.purged)
+        connection.execute(f"DELETE FROM versions WHERE {where}", bounds)
     gaps = {"": newest_from(connection, update.expired_ms)}
     connection.execute("DELETE FROM versions WHERE id IN (SELECT id FROM versions WHERE at <= ?)", (update.expired_ms,))
     (size,) = connection.execute("SELECT total(size) FROM versions").fetchone()

@@ -1,7 +1,9 @@
 """`ddb purge` and backups, judged as an operator would: by searching every file for the secret."""
 
+import itertools
 import json
 import random
+import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +14,8 @@ import ddb as package
 from tests.support import releases, upgrading
 from tests.support.changes import both, put
 from tests.support.harness import Cluster, wait
-from tests.support.processes import ddb
+from tests.support.processes import DDB, ddb
+from tests.support.proxy import Proxy
 from tests.support.timeouts import HANG_S
 
 pytestmark = pytest.mark.slow
@@ -64,7 +67,7 @@ def test_no_reply_file_or_backup_has_the_secret_and_all_else_stays(tmp_path, is_
         assert SECRET in str(db.history(key=KEY))
 
         done = purge(cluster, *admin)
-        assert (done.returncode, done.stdout) == (0, "purged n1, n2, n3\n") and "Not erased" not in done.stderr
+        assert (done.returncode, done.stdout) == (0, "purged n1, n2, n3\n")
         for _ in ("as it runs", "after a restart"):
             assert files_with_secret(cluster.directory) == []
             for node in cluster.nodes:
@@ -103,26 +106,95 @@ def test_a_member_that_is_down_is_named_and_a_second_run_finishes(tmp_path):
         assert cluster.client(timeout_s=HANG_S).get(KEY).value == "current" and files_with_secret(tmp_path) == []
 
 
-def test_the_command_names_what_it_cannot_erase(tmp_path):
+def test_the_command_fails_for_what_it_cannot_erase_and_names_it(tmp_path):
     with Cluster(tmp_path, 1, registry=False) as cluster:
         db = cluster.client(timeout_s=HANG_S)
-        db.put(KEY, SECRET)
-        reader, loser, harmless = (db.call({"op": "session_open"})["client"] for _ in range(3))
-        read = {"op": "txn", "then": [{"op": "get", "key": KEY}]}
-        db.call({**read, "client": reader, "seq": 1})
-        db.call({**put(KEY), "if": [{"exists": False}], "client": loser, "seq": 1})
-        db.put(KEY, "current")
-        db.call({**read, "client": harmless, "seq": 1})
-        folder = cluster.nodes[0].directory / "set-aside-1"
+        leak(db)
+        folder, backup = (cluster.nodes[0].directory / name for name in ("set-aside-1", "state.db.old"))
         folder.mkdir()
-        done = purge(cluster, "--json")
-        assert json.loads(done.stdout)["sessions"] == [reader, loser] and f"({reader}, {loser})" in done.stderr
-        assert f"{folder} on n1" in done.stderr and files_with_secret(tmp_path) == ["n1/state.db"]
-        assert SECRET in str(db.call({**read, "client": reader, "seq": 1})), "a retry still gets its reply"
-
+        assert ddb(cluster.addresses, "backup", str(backup)).returncode == 0
+        failed = purge(cluster)
+        assert (failed.returncode, failed.stdout) == (1, "") and f"{folder} on n1, {backup} on n1" in failed.stderr
+        assert files_with_secret(tmp_path) == ["n1/state.db.old"]
         folder.rmdir()
-        assert "Not erased" not in purge(cluster, "--end-sessions").stderr and files_with_secret(tmp_path) == []
-        assert "current" in str(db.call({**read, "client": harmless, "seq": 1}))
+        backup.unlink()
+
+        queue = db.queue("mail", attempts_max=1)
+        number = queue.put(SECRET)
+        (key,) = [item.key for item in db.scan(prefix=queue.prefix + "item/")]
+        with pytest.raises(ZeroDivisionError), queue.take():
+            _ = 1 / 0
+        failed = ddb(cluster.addresses, "purge", key, "--yes")
+        assert failed.returncode == 1 and "still in its queue" in failed.stderr
+        assert ddb(cluster.addresses, "queue", "drop", "mail", str(number), "--yes").returncode == 0
+        assert ddb(cluster.addresses, "purge", key, "--yes").returncode == 3 and files_with_secret(tmp_path) == []
+
+
+def test_a_key_that_no_member_remembers_is_still_erased(tmp_path):
+    with Cluster(tmp_path, 1, registry=False, retain=0, keep_versions_for="0") as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        db.put("tenant/9/a", SECRET)
+        db.delete("tenant/9/a")
+        db.snapshot()
+        assert files_with_secret(tmp_path)
+        forgotten = ddb(cluster.addresses, "purge", "tenant/9/a", "--yes", "--json")
+        assert forgotten.returncode == 3 and not json.loads(forgotten.stdout)["found"]
+        assert files_with_secret(tmp_path) == []
+
+
+def test_a_folder_or_a_misspelt_key_is_no_success(tmp_path):
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        db.batch([put("tenant/9/a", SECRET), put("tenant/9/b", SECRET), put("tenant/10/a", "other")])
+        db.delete_prefix("tenant/")
+        for wrong in ("tenant/9/", "tenant/9/c"):
+            unknown = ddb(cluster.addresses, "purge", wrong, "--yes")
+            assert (unknown.returncode, unknown.stdout) == (3, "") and "use --prefix" in unknown.stderr
+        assert ddb(cluster.addresses, "purge", "--prefix", "", "--yes").returncode == 2
+        assert ddb(cluster.addresses, "purge", "--prefix", "tenant/9/", "--yes").returncode == 0
+        assert files_with_secret(tmp_path) == [] and "other" in str(db.history(key="tenant/10/a", versions=True))
+
+
+class Balancer(Proxy):
+    """Sends the first connections to one node, and all later ones to another."""
+
+    def __init__(self, first, count, then):
+        self._servers = itertools.chain([first] * count, itertools.repeat(then))
+        super().__init__(None)
+
+    server = property(lambda self: next(self._servers), lambda self, _: None)
+
+
+def test_each_member_is_purged_through_a_load_balancer(tmp_path):
+    with Cluster(tmp_path, 3) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        for count in (1, 2, 3):  # one of these switches between the listing of the members and their purge
+            leak(db)
+            with Balancer(cluster.followers()[0].address, count, cluster.leader().address) as balancer:
+                assert ddb(balancer.address, "purge", KEY, "--yes").returncode == 0
+            assert files_with_secret(tmp_path) == []
+
+
+def test_an_import_continues_in_a_new_session(tmp_path):
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        lines = "".join(json.dumps({"key": f"k/{number}", "value": number}) + "\n" for number in range(30_000))
+        command = [*DDB, "--server", cluster.addresses, "import", "-", "--format", "jsonl"]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, text=True) as importing:
+            importing.stdin.write(lines)
+            importing.stdin.flush()
+            (first, *_) = wait(lambda: db.call({"op": "history", "prefix": "k/", "limit": 1})["changes"])
+            assert db.call({"op": "session_close", "client": first["client"]})["closed"]  # as a purge may
+            importing.stdin.write(lines.replace("k/", "later/"))
+        assert importing.returncode == 0 and db.count() == 60_000
+
+
+def test_a_member_of_the_last_release_fails_the_purge(tmp_path):
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        upgrading.replace(releases.PREVIOUS, cluster.nodes[0])
+        leak(cluster.client(timeout_s=HANG_S))
+        failed = purge(cluster)
+        assert failed.returncode == 1 and "Upgrade it" in failed.stderr
 
 
 @pytest.mark.parametrize("keep_for", ["0", "1s"])

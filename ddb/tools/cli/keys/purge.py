@@ -1,7 +1,9 @@
-"""`ddb purge`: erase the earlier values of a key from every member. engine/purge.py does the work on each of them.
+"""`ddb purge`: erase the earlier values of keys from every member. engine/purge.py does the work on each of them.
 
 A leader may send its files to another member at any time. So the leader is purged first, and the command starts over
 if the leader or the members have changed by the end.
+
+Invariant: the command succeeds only if each member has confirmed, with its id, that no earlier value is left.
 """
 
 from __future__ import annotations
@@ -11,70 +13,94 @@ from typing import Any, Final
 
 from ddb.client.generated.client import Client, connect
 from ddb.errors import DdbError, Forbidden
+from ddb.protocol.queue_keys import WITH_VALUE, parse
 from ddb.tools.admin.cluster_status import View, ask_all_of
-from ddb.tools.cli.arguments import TIMEOUT_S, Argument, command, utf8
+from ddb.tools.cli.arguments import TIMEOUT_S, Argument, command, non_empty, utf8
 from ddb.tools.cli.confirmation import YES, confirm
-from ddb.tools.cli.console import ERROR, OK, complain, say, say_json
+from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, say, show
+from ddb.util.plural import plural
 
 ROUNDS_MAX: Final = 3
+BALANCER_TRIES: Final = 10
+
+Reply = dict[str, Any]
 
 
 @command(
-    Argument("KEY", "the key", utf8),
-    Argument("--end-sessions", "end the sessions that may hold an earlier value; their writes in flight may fail"),
+    Argument("[KEY]", "the key", utf8),
+    Argument("--prefix PREFIX", "purge all keys with this prefix instead", lambda text: non_empty(utf8(text))),
     YES,
-    examples=("ddb purge config/password",),
+    examples=("ddb purge config/password", "ddb purge --prefix tenant/9/"),
     timeout_s=120.0,
+    exit_codes="3 if no member knew the key",
 )
 def purge(client: Client, args: argparse.Namespace) -> int:
     """Erase the earlier values of a key from all members.
 
     The current value stays, so overwrite or delete the key first. The history of all keys is dropped up to this key's
-    last change, but other keys keep their versions. Existing backups are not changed.
+    last change, but other keys keep their versions. Sessions that store a value end. Existing backups are not changed.
 
     Only administrators can purge, and every member must be running. Each needs free space for a copy of its snapshot,
     and may take up to --timeout. If the command fails, run it again.
     """
-    key = args.key
-    if client.call({"op": "get", "key": key}, timeout_s=args.timeout if args.waits else TIMEOUT_S)["found"]:
-        complain(f"The current value of {key!r} stays. If that is the secret, overwrite or delete the key first.")
-    else:
-        complain(f"There is no key {key!r} now. Unless you have deleted it, check its spelling; it can't be a folder.")
+    if (args.key is None) == (args.prefix is None):
+        raise UsageError("Specify either a KEY or --prefix.")
+    which = {"key": args.key} if args.prefix is None else {"prefix": args.prefix}
+    name = repr(args.key) if args.prefix is None else f"the keys under {args.prefix!r}"
+    request = {"op": "get" if args.prefix is None else "count", **which}
+    now = client.call(request, timeout_s=args.timeout if args.waits else TIMEOUT_S)
+    if count := now.get("found") or now.get("count"):
+        complain(
+            f"The current value of {plural(int(count), 'key')} stays. To erase that, overwrite or delete it first."
+        )
     complain(
-        "This drops the history of all keys up to this key's last change. `ddb undo` and watches can't go back before "
-        "that any more, but other keys keep their versions."
+        f"This drops the history of all keys up to the last change of {name}. `ddb undo` and watches can't go back "
+        "before that any more, but other keys keep their versions."
     )
-    if not confirm(args, f"Erase the earlier values of {key!r} permanently?"):
+    if not confirm(args, f"Erase the earlier values of {name} permanently?"):
         say("Nothing was changed.")
         return ERROR
-    replies = _purge_all(client, args)
+    replies, is_found = _purge_all(client, args, which)
+    if left := [*_other_files(replies), *_moved_item(client, args.key or "")]:
+        raise DdbError(f"The purge is incomplete. {' '.join(left)}")
     names = sorted(name for name, _ in replies)
-    sessions = sorted({session for _, reply in replies for session in reply["sessions"]})
-    folders = [f"{folder} on {name}" for name, reply in replies for folder in reply["folders"]]
-    if args.json:
-        say_json({"ok": True, "key": key, "members": names, "sessions": sessions, "folders": folders})
-    else:
-        say(f"purged {', '.join(names)}")
-    if sessions:
+    if args.json or is_found:
+        show(args, {"ok": True, **which, "found": is_found, "members": names}, f"purged {', '.join(names)}")
+    if not is_found:
         complain(
-            f"Not erased: the stored replies of open sessions ({', '.join(map(str, sessions))}). They come from "
-            "transactions that read this key, or from failed conditions on any key, so they may hold an earlier value. "
-            "To erase them too, purge again with --end-sessions."
+            f"No member knew {name}, so check the spelling; for a folder, use --prefix. If the name is right, its "
+            "earlier values are gone from all members."
         )
-    if folders:
-        complain(f"Not erased: the old data in {', '.join(folders)}. Delete it if you no longer need it.")
-    return OK
+    return OK if is_found else NOT_FOUND
 
 
-def _purge_all(client: Client, args: argparse.Namespace) -> list[tuple[str, dict[str, Any]]]:
-    """Purge each member, and return their names and replies. Raises a DdbError that names those that failed."""
+def _other_files(replies: list[tuple[str, Reply]]) -> list[str]:
+    paths = ", ".join(f"{path} on {name}" for name, reply in replies for path in reply["folders"])
+    return [f"ddb doesn't erase {paths}, which may hold earlier values. Delete or move that."] if paths else []
+
+
+def _moved_item(client: Client, key: str) -> list[str]:
+    """An item gets another key when it fails or is delayed, so its value may still be in the queue."""
+    item = parse(key)
+    others = [item.within(folder) for folder in WITH_VALUE if folder != item.folder] if item else []
+    found = [other for other in others if client.call({"op": "get", "key": other})["found"]]
+    return [f"The item is still in its queue, as {other!r}. Use `ddb queue drop`, and purge again." for other in found]
+
+
+def _purge_all(client: Client, args: argparse.Namespace, which: Reply) -> tuple[list[tuple[str, Reply]], bool]:
+    """Purge each member. Returns their names and replies, and whether any knew one of the keys. Raises a DdbError that
+    names those that failed."""
     views = ask_all_of(client, discover=args.discover)
+    is_found = False
     for _ in range(ROUNDS_MAX):
         before = _leadership(views)
         # A member that is receiving its first snapshot doesn't list any members yet, but the leader lists it.
         ids = {id for _, listed in before for id in listed}
         members = [view for view in views if view.id in ids or view.status is None or view.status.get("members")]
-        outcomes = [(view.name, _purge_one(view, args)) for view in sorted(members, key=lambda view: not view.leads)]
+        members.sort(key=lambda view: not view.leads)
+        outcomes = [(view.name, _purge_one(view, args, which)) for view in members]
+        replies = [(name, reply) for name, reply in outcomes if isinstance(reply, dict)]
+        is_found = is_found or any(reply["found"] for _, reply in replies)
         views = ask_all_of(client, discover=args.discover)
         if is_settled := bool(before) and before == _leadership(views):
             break
@@ -82,7 +108,7 @@ def _purge_all(client: Client, args: argparse.Namespace) -> list[tuple[str, dict
     if failures or not is_settled:
         reason = " ".join(failures) or "The leader or the members kept changing."
         raise DdbError(f"The purge is incomplete. {reason} Run it again when that is fixed.")
-    return [(name, reply) for name, reply in outcomes if isinstance(reply, dict)]
+    return replies, is_found
 
 
 def _leadership(views: list[View]) -> list[tuple[int, set[str]]]:
@@ -91,15 +117,24 @@ def _leadership(views: list[View]) -> list[tuple[int, set[str]]]:
     return [(status["term"], {member["id"] for member in status["members"]}) for status in statuses]
 
 
-def _purge_one(view: View, args: argparse.Namespace) -> dict[str, Any] | str:
+def _purge_one(view: View, args: argparse.Namespace, which: Reply) -> Reply | str:
     """The member's reply, or why it has failed."""
     if view.status is None:
         return view.error.message if view.error else "Add its address to --server, or omit --no-discover."
-    try:
-        with connect(view.address, timeout_s=args.timeout, discover=False, unreachable_s=0) as member:
-            request = {"op": "purge", "key": args.key, "end_sessions": args.end_sessions}
-            return member.call({**request, "timeout": min(args.timeout, 3600)})
-    except Forbidden:
-        raise
-    except DdbError as error:
-        return error.message
+    # The address at which the member has answered may be that of a load balancer, and lead to another one next time.
+    for address in (view.address, view.own_address, *[view.address] * BALANCER_TRIES):
+        with connect(address, timeout_s=args.timeout, discover=False, unreachable_s=0) as member:
+            is_reached = False
+            try:
+                if is_reached := member.status(timeout_s=TIMEOUT_S)["id"] == view.id:
+                    reply = member.call({"op": "purge", **which, "timeout": min(args.timeout, 3600)})
+                    if "id" not in reply:
+                        return "Its release leaves values in sessions. Upgrade it."
+                    if reply["id"] == view.id:
+                        return reply
+            except Forbidden:
+                raise
+            except DdbError as error:
+                if is_reached or address == view.address:
+                    return error.message
+    return f"{view.address} leads to other nodes. Pass each member's own address to --server."

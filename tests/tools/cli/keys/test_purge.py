@@ -20,9 +20,11 @@ def purge_all(monkeypatch):
         asked = []
         monkeypatch.setattr(purge, "ask_all_of", lambda *_, **__: list(views))
         monkeypatch.setattr(
-            purge, "_purge_one", lambda view, _: asked.append(view.address) or ({} if view.status else "Down.")
+            purge,
+            "_purge_one",
+            lambda view, *_: asked.append(view.address) or ({"found": True} if view.status else "Down."),
         )
-        purge._purge_all(None, Namespace(discover=True))
+        purge._purge_all(None, Namespace(discover=True), {})
         return asked
 
     return run
