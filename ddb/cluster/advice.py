@@ -38,9 +38,9 @@ def check_options(settings: NodeSettings) -> None:
             )
             registry = () if settings.registry else ("-ra", "REGISTRY-HOST:8080")
             raise StartupError(
-                f"This node must be secured because other machines can reach {settings.host}.{needs_registry} Use the "
-                "join code that the registry prints at startup, or create one with `ddb invite` on the registry's "
-                "host:" + secure_or_not("node", settings.arguments, *registry, "--join", "CODE")
+                f"This node must be secured because other machines can reach {settings.host}.{needs_registry} Create "
+                "a join code with `ddb invite` on the registry's host, and pass it to this node:"
+                + secure_or_not("node", settings.arguments, *registry, "--join", "CODE")
             )
     elif settings.registry and is_exposed(settings.registry[0]) and resolve(settings.host):
         log.warning(

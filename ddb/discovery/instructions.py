@@ -1,7 +1,7 @@
 """The registry tells the person who started it what to type next.
 
-A person at a terminal gets one line to paste on three hosts, or three lines if the registry is on loopback. A script
-gets a new code for each node, and the journal gets no code at all, because others may read it.
+A person at a terminal gets one line to paste on three hosts, or three lines if the registry is on loopback. Others may
+read a file, a pipe or the journal, so there the registry creates no join code, and names `ddb invite` instead.
 """
 
 from __future__ import annotations
@@ -137,18 +137,15 @@ class Instructions:
             say(f"If a node can't reach {self._shown}, or if that address might change, use {' or '.join(others)}.")
 
     def show_code(self, issuer: Issuer, news: str, whom: str, is_new_cluster: bool = False) -> None:
-        """Print the `news`, and the command with which the next node can join. Raises ReadOnly."""
-        stderr = os.fstat(2)
-        # Every descendant of a service inherits this variable, even if its standard error goes elsewhere.
-        if os.environ.get("JOURNAL_STREAM") == f"{stderr.st_dev}:{stderr.st_ino}":
-            say(f"{news} `{self.invite_command}` creates codes for new nodes.")
-        elif at_terminal() and self._code and (left := issuer.uses_left(self._code)):
+        """Print the `news`, and how the next node can join. Raises ReadOnly."""
+        if not at_terminal():
+            say(f"{news} To add {whom}, create a join code on this host:\n{spelled_out(f'  {self.invite_command}')}")
+        elif self._code and (left := issuer.uses_left(self._code)):
             say(f"{news} The code above works {plural(left, 'more time')}.")
         else:
-            uses = FIRST_USES if is_new_cluster and at_terminal() else 1
+            uses = FIRST_USES if is_new_cluster else 1
             self._code = issuer.invite(uses)
-            template = ["-ra", self._shown, "--host", ITS_ADDRESS, "--join", self._code]
-            options = self.node_options(self._code, uses) if at_terminal() else [template]
+            options = self.node_options(self._code, uses)
             task = THREE_NODES if len(options) > 1 else f"To add {whom}, run this on its host"
             say(
                 f"{news} {task} (the code is valid for one hour and works "

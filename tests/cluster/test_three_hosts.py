@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import shutil
 import signal
 
 import pytest
 
+from ddb.security.joining import CODE
 from tests.support import releases
 from tests.support.hosts import bridged
 from tests.support.manual import blocks
@@ -130,14 +132,32 @@ def test_nodes_start_before_the_registry_and_restart_without_it(hosts):
     expect_cluster(hosts[0], "python3 -m ddb --server 10.0.0.1 status", IPS)
 
 
-def test_a_script_gets_a_single_use_join_code(hosts):
+def test_a_script_forms_a_secured_cluster_and_no_log_shows_a_join_code(hosts):
+    name(hosts, "no names")
+    manual = (REPOSITORY / "docs/security.md").read_text(encoding="utf-8")
+    invite, join = re.findall(r"(?m)^    (.*join\.txt.*)$", manual)
+    servers = [hosts[0].start(REGISTRY, at_terminal=False).says("listening on")]
+    hosts[0].run(invite)
+    for host in hosts[1:]:
+        shutil.copy(hosts[0].home / "join.txt", host.home)
+    servers += [host.start(join, at_terminal=False) for host in hosts]
+    expect_cluster(hosts[0], servers[0].says("has joined", 3).advice("To check the cluster"), IPS)
+    assert "credentials" in hosts[1].run("python3 -m ddb --server 10.0.0.3:8050 put k v", check=False)
+    assert [server.output for server in servers if CODE.search(server.output)] == []
+    records = json.loads((hosts[0].home / "ddb-data-registry/codes.json").read_text())
+    assert [record for record in records.values() if "uses" in record] == [], "a code is still valid"
+
+
+@pytest.mark.parametrize("redirection", ["> out 2>&1 & tail -F out", "2>&1 | tee out"], ids=["file", "pipe"])
+def test_a_redirected_registry_creates_no_join_code_but_prints_the_command_for_one(hosts, redirection):
     name(hosts, "all names")
-    registry = hosts[0].start(REGISTRY, at_terminal=False).says("listening on")
-    line = registry.advice("works once")
-    for said in (line, hosts[0].run("python3 -m ddb invite").strip()):
-        assert re.fullmatch(r"python3 -m ddb.node -ra h1:8080 --host ITS-ADDRESS --join [\w-]+", said)
+    registry = hosts[0].start(f"{REGISTRY} --data-dir 'my registry' {redirection}").says("listening on")
+    assert not CODE.search(registry.output) and not (hosts[0].home / "my registry/codes.json").exists()
+    line = hosts[0].run(registry.advice("To add a node")).strip()
+    assert re.fullmatch(r"python3 -m ddb.node -ra h1:8080 --host ITS-ADDRESS --join [\w-]+", line)
     hosts[1].start(line.replace("ITS-ADDRESS", "h2")).says("listening on")
     assert hosts[2].start(line.replace("ITS-ADDRESS", "h3")).says("used by another node").exit_code() == 1
+    assert not CODE.search(registry.says("has joined").output)
 
 
 @pytest.mark.parametrize("is_secured", [False, True])

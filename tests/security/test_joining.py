@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import json
-import os
 import ssl
 import time
 from base64 import b32decode
@@ -53,23 +52,11 @@ def request(code: str, **fields: Any) -> dict[str, Any]:
     return {"secret": secret, "id": "n-1", "key": PUBLIC, "hosts": ["10.0.0.2"], **fields}
 
 
-@pytest.mark.parametrize("has_journal", [False, True])
-def test_the_registry_prints_a_join_code_unless_it_logs_to_the_systemd_journal(
-    has_journal: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv("JOURNAL_STREAM", "8:1")  # a terminal that systemd has started
-    if has_journal:
-        stderr = os.fstat(2)
-        monkeypatch.setenv("JOURNAL_STREAM", f"{stderr.st_dev}:{stderr.st_ino}")
-    with closing(GrantFile(tmp_path)) as file:
-        SecuredRegistry(Bootstrap(file, 0.0), tmp_path, time.monotonic).begin(["localhost"])
-    said = capsys.readouterr().err
-    assert f"ddb invite --data-dir {tmp_path}" in said
-    assert ("--join" in said) is not has_journal
-
-
 @pytest.mark.slow
-def test_a_registry_starts_again_on_a_full_disk(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_registry_starts_again_on_a_full_disk(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ddb.discovery.instructions.at_terminal", lambda: True)  # so that it tries to save a code
     with closing(GrantFile(tmp_path)) as file:
         for is_full in (False, True):
             if is_full:  # nothing can be written there
