@@ -102,9 +102,9 @@ class Node:
         engine = Engine(name, data, settings, system, self._send, self._transfer_leadership)
         opened.callback(engine.close)
         raft = engine.replica.raft
-        check_reuse(settings, data, system.disk, raft, advertising, server.addresses)
+        check_reuse(settings, data, raft, advertising, server.addresses)
         identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
-        if settings.insecure and identity.requires_tls(raft.config):
+        if settings.insecure and raft.config.members and identity.is_secured(raft.config):
             log.warning("--insecure has no effect because %s belongs to a secured cluster.", data.path)
         listening = f"{LISTENING_ON} {format_address(settings.host, port)}"
         log.info("%s", listening, extra=AWAITED | plainly(f"{name} is {listening}"))
@@ -137,6 +137,7 @@ class Node:
         access = Access(
             encrypt=certificate.accept if certificate else None,
             requires_tls=authentication.requires_tls,
+            refusal=lambda: advice.half_secured(self.identity, self.engine.replica.raft.config),
             is_known=authentication.knows,
         )
         self.server.serve(self.service, access)
@@ -166,7 +167,7 @@ class Node:
         """Whether this node can serve clients: it has caught up with a leader at least once, and if the cluster is
         secured, its first administrator exists."""
         replica = self.engine.replica
-        lacks_administrator = self.service.authentication.requires_tls() and not replica.machine.users.by_id
+        lacks_administrator = self.identity.is_secured(replica.raft.config) and not replica.machine.users.by_id
         return math.isfinite(replica.reads.lag_s(self.loop.now())) and not lacks_administrator
 
     # --- from the engine to the cluster -------------------------------------------------------------------------
@@ -194,7 +195,7 @@ class Node:
 
     def _configured(self, before: Configuration | None, config: Configuration) -> None:
         """Adapt the server and the engine to a new configuration of the cluster. `before` is None at the start."""
-        if before is not None and config.secured and not before.secured and self.identity.has_certificate:
+        if before is not None and config.secured and not before.secured and self.identity.requires_tls(config):
             self.server.end_plain()
         self.server.pages = web.origins(member.address for member in config.members)
         if config.members:

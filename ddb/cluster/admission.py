@@ -4,7 +4,6 @@ The other node is admitted only if it:
 - holds the certificate of the machine that it claims to be,
 - wanted to reach this node, and not one that had this address before,
 - belongs to this cluster or to none, and was not removed,
-- would not open a private cluster to the network (join_problems.py),
 - runs a compatible version (upgrades.py), and does not run on a copy or an old backup of a member's data
   (incarnations.py, moves.py).
 
@@ -52,7 +51,6 @@ class Admission:
         contacts: Contacts,
         removals: Removals,
         incarnations: Incarnations,
-        check_exposure: Callable[[Introduction], None],
         disconnect: Callable[[str], None],
         now: Callable[[], float],
     ) -> None:
@@ -62,7 +60,6 @@ class Admission:
         self._contacts = contacts
         self._removals = removals
         self._incarnations = incarnations
-        self._check_exposure = check_exposure
         self._disconnect = disconnect
         self._now = now
         self._removed_by_voter: dict[str, Sequence[str]] = {}  # by voter: the removed nodes that it has reported
@@ -85,7 +82,6 @@ class Admission:
             self._check_not_removed(introduction)
             parse_address(introduction["address"])
             self._check_version(introduction)
-            self._check_exposure(introduction)
             self._incarnations.check(introduction, connection.ends.remote)
         except DdbError as error:
             responder.fail(error)

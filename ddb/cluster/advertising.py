@@ -63,6 +63,8 @@ class Advertising:
         kept = self._kept_host(config) if self._is_automatic else self._given_host()
         host = kept or self._this_host.name_or_ip(self._ips)
         identity = NodeIdentity(self._data, name, "", at, is_automatic=self._is_automatic)
+        identity.is_exposed = not all(map(is_loopback, listening_at))
+        identity.is_insecure = settings.insecure
         if self.needs_certificate:
             if self._is_automatic and is_numeric(host) and not self._this_host.has(host):
                 # The registry may be unable to renew the certificate, so let a new join code cover the current address.

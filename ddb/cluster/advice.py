@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import shlex
 from collections.abc import Collection
-from pathlib import Path
 from typing import Final
 
+from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NODE_PORT, NodeSettings, default_data_dir
 from ddb.errors import StartupError
@@ -17,8 +17,9 @@ from ddb.net.this_host import best_wildcard, is_loopback, own_ips, resolve
 from ddb.process import parent
 from ddb.process.commands import at_terminal, own_command, secure_or_not, starting_over
 from ddb.protocol.host_port import format_address, parse_address
+from ddb.protocol.messages import Configuration
+from ddb.protocol.phrases import ONLY_ENCRYPTED
 from ddb.security.joining import CERTIFICATE, is_exposed, saved_certificates
-from ddb.util.launcher import command_of
 
 log = logging.getLogger("ddb.node")
 
@@ -91,11 +92,6 @@ def restart(settings: NodeSettings, *more: str, without: Collection[str] = ()) -
     return own_command("node", settings.arguments, *more, without=without)
 
 
-def start_over(settings: NodeSettings) -> str:
-    """Like `restart`, but with an empty data directory, for which a secured node needs a join code."""
-    return starting_over(settings.data_dir, restart(settings, *([] if settings.join else ["--join", "CODE"])))
-
-
 def as_new_node(settings: NodeSettings, is_secured: bool, moves_data: bool) -> str:
     """The command with which this node joins the cluster of its registry, which may be secured or open."""
     is_remote = settings.registry is not None and not is_loopback(settings.registry[0])
@@ -147,10 +143,23 @@ def previous_certificate(settings: NodeSettings) -> str:
     return f" To go back to an earlier registry and its credentials, stop this node and run: {' or: '.join(commands)}"
 
 
-def secure(directory: Path) -> str:
-    """The commands that secure a cluster whose nodes have certificates, through the node in `directory`."""
-    local = f"{command_of()} --server {shlex.quote(str(directory / SOCKET))}"
-    return f"{local} user add admin --admin && {local} secure"
+def half_secured(identity: NodeIdentity, config: Configuration) -> str:
+    """Why this node refuses plain connections although it is not secured, and what to do. Otherwise ""."""
+    if identity.is_secured(config) or not identity.requires_tls(config):
+        return ""
+    if identity.has_certificate:
+        return (
+            f"{identity.name} {ONLY_ENCRYPTED} and requires credentials (`--credentials FILE`), because other machines "
+            "can reach it. But its cluster is not secured yet. Once all members have certificates, run `ddb --server "
+            "DATA-DIR/ddb.sock user add NAME --admin` and `ddb --server DATA-DIR/ddb.sock secure` on its host. To give "
+            "anyone full access until then, restart the node with --insecure."
+        )
+    socket = shlex.quote(str(identity.data.path.absolute() / SOCKET))
+    return (
+        f"{identity.name} serves only its Unix socket, because it holds a secured cluster's data but has no "
+        f"certificate. On its host, use `ddb --server {socket}`, or pass that path to `ddb.connect`. To serve its port "
+        "too, restart it with -ra and --join CODE, or with --insecure to give full access to anyone who can reach it."
+    )
 
 
 def listen_as_before(settings: NodeSettings, saved: SavedNetwork, is_secured: bool) -> str:

@@ -150,17 +150,14 @@ class Cluster:
             loop.now,
         )
         discovery = self.contacts.discovery
-        is_private = is_loopback(bind_host or "")
-        if bind_host is None or (is_numeric(bind_host) and not is_private):
+        if bind_host is None or (is_numeric(bind_host) and not is_loopback(bind_host)):
             saved.set_options(settings)
         self._own_address = OwnAddress(identity, state.raft, self.peers, saved, system.this_host, settings)
         self.renewal = Renewal(identity, self.peers, discovery, system.this_host)
         if discovery is not None:
             discovery.on_open = self._own_address.on_open
             discovery.on_accepted = self.fence.on_accepted
-        self._join_problems = JoinProblems(
-            identity, state.raft, self.contacts, settings, is_private, saved, self._own_address
-        )
+        self._join_problems = JoinProblems(identity, state.raft, self.contacts, settings, saved, self._own_address)
         self.admission = Admission(
             identity,
             state.raft,
@@ -168,7 +165,6 @@ class Cluster:
             self.contacts,
             self.removals,
             self._incarnations,
-            self._join_problems.check_peer,
             self.disconnected,
             loop.now,
         )
@@ -321,10 +317,10 @@ class Cluster:
             "levels": LEVELS,
             "events": True,  # 5.9.0 shares its recent events only with nodes that say this
             "certified": self._identity.has_certificate,
+            "closed": self._identity.has_certificate and self._state.raft.config.secured,
             "pending": self.renewal.is_pending,
             "callers": {id: one.address for id, one in self.contacts.callers().items()},
             **self.contacts.describe(),
-            **self._join_problems.introduction(),
             **self._incarnations.introduction(to),
         }
 

@@ -129,7 +129,7 @@ class Contacts:
             fields["automatic"] = True
         if identity.has_certificate and self._removals.ids:
             fields["removed"] = self._removals.ids
-        if identity.requires_tls(self._state.raft.config) and identity.cluster_id:
+        if identity.is_secured(self._state.raft.config) and identity.cluster_id:
             fields["secured"] = True
         return fields
 

@@ -25,6 +25,8 @@ class NodeIdentity:
     certificate: Certificate | None = None
     certificate_warnings: Sequence[str] = ()
     is_automatic: bool = False  # whether the node chooses `address` by itself, and may change it (own_address.py)
+    is_exposed: bool = False  # whether it listens beyond loopback
+    is_insecure: bool = False  # whether it was started with --insecure
     # Set if `address` starts as a guess. It takes the registry's reply to `resolve` (advertising.py).
     settle_address: Callable[[dict[str, Any]], None] | None = None
 
@@ -48,10 +50,19 @@ class NodeIdentity:
         """Whether this node has a certificate of its cluster's authority."""
         return self.certificate is not None
 
-    def requires_tls(self, config: Configuration) -> bool:
-        """Whether this node refuses plain connections. While a running cluster is being secured, it takes both."""
+    def is_secured(self, config: Configuration) -> bool:
+        """Whether this node has its certificate in a secured cluster. A new node assumes that its cluster is one."""
         # A node that is still copying the log may have a configuration from before `ddb secure`, hence the mark.
         return self.has_certificate and (config.secured or not config.members or self.data.is_marked_secured)
+
+    def requires_tls(self, config: Configuration) -> bool:
+        """Whether this node refuses plain connections and anonymous clients, except on its Unix socket.
+
+        A secured node always does. A half-secured one does unless it has --insecure. That is a node with a secured
+        cluster's data but no certificate, or a node on the network with a certificate before `ddb secure`.
+        """
+        is_half_secured = self.is_exposed if self.has_certificate else config.secured
+        return self.is_secured(config) or (is_half_secured and not self.is_insecure)
 
     def as_voter(self) -> Member:
         """This node as a voting `Member`, for the first configuration of a cluster that it founds."""

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from ddb import strict_json
 from ddb.cluster import advice
@@ -20,7 +19,7 @@ from ddb.cluster.own_address import OwnAddress
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
 from ddb.discovery.registration import CHECK_ADDRESS, GIVE_WAY
-from ddb.errors import BadRequest, Fatal, Unauthorized, WrongCluster
+from ddb.errors import Fatal, Unauthorized, WrongCluster
 from ddb.net.this_host import is_loopback
 from ddb.protocol.host_port import parse_address
 from ddb.protocol.messages import Contact
@@ -36,7 +35,7 @@ KEEP_WITH_NEW_CODE: Final = " To use the current registry, restart every node wi
 
 
 class JoinProblems:
-    """Follows the registry's replies. `is_private` says that this node listens only on loopback."""
+    """Follows the registry's replies."""
 
     def __init__(
         self,
@@ -44,7 +43,6 @@ class JoinProblems:
         raft: Raft,
         contacts: Contacts,
         settings: NodeSettings,
-        is_private: bool,
         saved: SavedNetwork,
         own_address: OwnAddress,
     ) -> None:
@@ -52,7 +50,6 @@ class JoinProblems:
         self._raft = raft
         self._contacts = contacts
         self._settings = settings
-        self._is_private = is_private
         self._saved = saved
         self._own_address = own_address
         self._has_registered = False
@@ -83,40 +80,14 @@ class JoinProblems:
 
     def reachability(self) -> str:
         """What to do if others can't connect to this node."""
-        if not self._is_private:
+        if self._identity.is_exposed:
             return advice.become_reachable(self._settings, self._identity.address)
         fix = advice.listen_on_network(self._settings, self._identity.has_certificate)
-        if self._identity.has_certificate and not self._identity.requires_tls(self._raft.config):
-            fix = f"First secure its cluster with `{advice.secure(self._settings.data_dir)}`. {fix}"
         return f"{self._identity.name} listens only on loopback. {fix}"
 
     def new_address(self) -> str:
         """What to do if too few members are running to accept that this node has moved (moves.py)."""
         return advice.accept_new_address(self._settings)
-
-    # --- a new node would expose a private cluster ------------------------------------------------------------------
-
-    def introduction(self) -> dict[str, bool]:
-        """The field of this node's introduction that tells how its cluster is protected, if it has a certificate."""
-        raft = self._raft
-        if not self._identity.has_certificate:
-            return {}
-        if raft.config.secured:
-            return {"closed": True}
-        if raft.config.members:
-            return {"private": self._is_private and not self._identity.data.is_marked_secured}
-        return {"exposed": not self._is_private and not self._settings.insecure}
-
-    def check_peer(self, theirs: dict[str, Any]) -> None:
-        """Raise BadRequest if one of the two nodes is new and listens on the network, and the other is a member of a
-        cluster that only loopback protects. The new node keeps trying, and joins once that cluster is secured."""
-        ours = self.introduction()
-        if (ours.get("private") and theirs.get("exposed")) or (ours.get("exposed") and theirs.get("private")):
-            directory = self._settings.data_dir if self._is_private else Path("DATA-DIR")
-            raise BadRequest(
-                "The cluster listens only on loopback and is not secured yet. Adding a node that listens on the "
-                f"network would let anyone read and change its data. Secure it first: {advice.secure(directory)}"
-            )
 
     # --- the registry does not accept this node ---------------------------------------------------------------------
 
@@ -180,7 +151,7 @@ class JoinProblems:
         strangers = self._contacts.strangers() if cluster is not None else []
         self._unmet_since = {node.id: self._unmet_since.get(node.id, node.given_at) for node in strangers}
         if self._identity.cluster_id is None:  # a member that had connected would have named its cluster
-            if has_other_hosts and self._is_private and not self._settings.advertise and self._unmet():
+            if has_other_hosts and not self._identity.is_exposed and not self._settings.advertise and self._unmet():
                 raise Fatal(f"This node can't join because the cluster is on another host. {self.reachability()}")
             return
         for warning in self._log_once.new(*self.warnings()):

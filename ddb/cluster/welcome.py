@@ -31,10 +31,13 @@ def welcome(identity: NodeIdentity, listening_at: tuple[str, int], requires_tls:
         server = format_address(ip, port)
         netcat = f"nc {ip} {port}"
     url = f"{'https' if requires_tls else 'http'}://{identity.address}/"
-    ready = f"{identity.name} is ready. Its dashboard is at {url}"
+    ready = f"{identity.name} is ready."
+    if identity.has_certificate or not requires_tls:  # otherwise it serves only its socket
+        ready += f" Its dashboard is at {url}"
+    signs_in = identity.has_certificate and requires_tls
     show_log = f"{command_of()} log --server {shlex.quote(server)}"
     lines = (
-        ready + ("\nTo sign in, paste the contents of a credentials file, such as admin.ddb." if requires_tls else ""),
+        ready + ("\nTo sign in, paste the contents of a credentials file, such as admin.ddb." if signs_in else ""),
         "To talk to it, run this in another terminal on this host, then type `help`:",
         f"  {netcat}",
         "To see the latest writes in its replicated log, run this in the same directory:",

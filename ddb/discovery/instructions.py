@@ -185,7 +185,7 @@ class Instructions:
             f"{host} keeps connecting with another registry's security settings, so it seems to belong to an "
             f"existing cluster. This registry's directory, {self._directory.resolve()}, does not know that cluster.\n"
             f"- {OLD_DIRECTORY}. All credentials will keep working.\n"
-            f"- Otherwise, adopt that cluster: {first}stop each of its nodes, and paste the registry's line in the "
+            f"- Otherwise, adopt that cluster: {first}restart each of its nodes with a join code, in the "
             "same directory. They keep their data, but serve no clients until a majority has restarted, and everyone "
             "will need new credentials. To adopt an unsecured "
             "cluster, start a new registry with --insecure in an empty directory instead."

@@ -79,8 +79,11 @@ class SecuredRegistry:
         except ReadOnly as error:
             say(error.message)
         if self._bootstrap.grant.open:
-            say("Restart each existing node with a join code. Then run `ddb secure` to reject unencrypted connections.")
-            say("Until then, the cluster is not secured. Create an administrator first: `ddb user add NAME --admin`.")
+            say(
+                "The cluster is not secured yet. Restart each existing node with --join CODE added to its options, and "
+                "keep its --insecure for now. Then create an administrator with `ddb user add NAME --admin`, and run "
+                "`ddb secure` to reject unencrypted connections."
+            )
         else:
             self.instructions.show_credentials()
         if is_new:

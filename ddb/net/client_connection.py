@@ -204,7 +204,9 @@ class ClientConnection(Connection):
         if not self.is_encrypted and self.access.requires_tls():
             if REGISTRATION in data[:32]:
                 self.access.on_mismatch(self.peer)
-            if dialect is Dialect.HTTP and (redirect := http.redirect_to_https(data, self.hosts.names)):
+            if refusal := self.access.refusal():
+                self._refuse(Unauthorized(refusal))
+            elif dialect is Dialect.HTTP and (redirect := http.redirect_to_https(data, self.hosts.names)):
                 self.send(redirect)
                 self.close_when_flushed()
             else:

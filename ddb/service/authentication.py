@@ -13,8 +13,8 @@ A node that has restarted applies its log only when there is a leader. Until the
 unapplied entries add, change or remove. It tells such clients only that it runs and has no leader, which anybody can
 also learn from `ready`.
 
-While a running cluster is being secured, its nodes don't require TLS yet, and clients without credentials may still do
-everything.
+While a running cluster is being secured, its nodes on loopback or with --insecure don't require TLS yet, and clients
+without credentials may still do everything there.
 """
 
 from __future__ import annotations

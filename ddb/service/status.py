@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from ddb import strict_json
+from ddb.cluster import advice
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.voters import MemberHealth, failures_survived, is_spare
@@ -177,6 +178,8 @@ class Status:
 
     def _own_warnings(self) -> Iterator[str]:
         name = self._identity.name
+        if refusal := advice.half_secured(self._identity, self._state.raft.config):
+            yield refusal
         if self._identity.has_certificate and self.is_port_exposed:
             yield (
                 "Anyone on the network can still read and modify all data. When all nodes and clients are ready, run "

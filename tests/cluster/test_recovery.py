@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness import Cluster, NodeServer, wait
+from tests.support.harness import Cluster, NodeServer, ask, wait
 from tests.support.processes import REPOSITORY, environment, run
 from tests.support.systemd import command_of, unit
 
@@ -84,7 +84,8 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         trial = NodeServer("trial", tmp_path / "trial")
         assert next_command()[:3] == ["node", "--data-dir", "trial"]
         trial.start()
-        wait(lambda: trial.ask(op="get", key="a")["value"] == "", what="the trial node serves")
+        wait(lambda: ask(trial.socket, op="get", key="a")["value"] == "", what="the trial node serves")
+        assert "only its Unix socket" in ask(trial.address, op="get", key="a")["message"]
         trial.kill()
 
         end(n1, n2, n3)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 
 import pytest
 
 from tests.support import releases
 from tests.support.harness import wait
-from tests.support.hosts import COMMAND, bridged
+from tests.support.hosts import bridged
 
 pytestmark = pytest.mark.slow
 
@@ -90,7 +91,7 @@ LEFTOVERS = {
         (SECURED, None, "--host ITS-ADDRESS --join CODE", "belongs to this machine", True),
         (SECURED, "unused", "", "The registry is secured", True),
         (SECURED, "unused", "--host 10.0.0.2 --join CODE", None, False),
-        (SECURED, "written", "--host 10.0.0.2 --join CODE", "reachable only from this host", True),
+        (SECURED, "written", "--host 10.0.0.2 --join CODE", "keep using its own database", False),
         (SECURED, "written", "--host 0.0.0.0 --insecure", "keep using its own database", False),
         (SECURED, "certificate", "--host 0.0.0.0", "from another registry", True),
         (SECURED, "certificate", "--host 0.0.0.0 --join CODE", None, False),
@@ -122,6 +123,7 @@ def test_a_misconfigured_second_node_joins_after_following_the_printed_advice(
     elif message:
         node.says(message)
         assert "Tromsø" in second.run(f"{LOCAL} get city")
+        assert registry_options == OPEN or "--insecure" in options or not is_open(hosts)
     if message:
         follow(node, message, code)
     expect_pair(hosts)
@@ -146,36 +148,27 @@ def test_a_node_with_an_unused_data_directory_can_create_a_secured_cluster(hosts
     ("release", "before", "after"),
     [
         ("5.5.0", "", "0.0.0.0"),
-        ("5.5.0", "--host h2", "10.0.0.2"),
-        (None, "--host h2", "0.0.0.0"),
+        (releases.PREVIOUS, "--host h2", "0.0.0.0"),
         (None, "--advertise 10.0.0.2:8050", "10.0.0.2"),
     ],
 )
-def test_a_join_code_does_not_expose_private_data(hosts, release, before, after):
+def test_a_join_code_does_not_expose_a_local_database_which_can_then_be_secured_and_grown(
+    hosts, release, before, after
+):
     hosts[1].knows(h2="127.0.1.1")
-    run_alone(hosts[1], before, True, release)
-    node = hosts[1].start(f"{JOINING} --host {after} --join {SOME_CODE}", at_terminal=False)
-    assert node.says("reachable only from this host").exit_code() == 1
-    assert SOME_CODE not in node.output
-
-
-def test_a_local_only_database_can_be_secured_and_grown_into_a_cluster(hosts):
     registry = hosts[0].start(REGISTRY)
     line = registry.advice("To add a node")
-    run_alone(hosts[1], writes=True)
-    refused = hosts[1].start(line)
-    local = follow(refused, "securing it first")
+    run_alone(hosts[1], before, True, release)
+    node = hosts[1].start(f"{line} --host {after} --advertise 10.0.0.2:8050").says("not secured yet")
     registry.says("NOT SECURED")
-    local.stop()
-    assert hosts[1].start(f"{JOINING} --host 0.0.0.0").says("reachable only from this host").exit_code() == 1
-    local = hosts[1].start(local.command).says("leader")
-    hosts[1].run(refused.advice("in another terminal"))
-    local.stop()
-    for host in hosts[:2]:
-        host.start(line)
+    assert not is_open(hosts)
+    for command in re.findall(r"`([^`]*DATA-DIR[^`]*)`", node.says("is ready").output):
+        hosts[1].run(command.replace("DATA-DIR", "ddb-data-8050"))
+    assert "not secured" not in hosts[1].run(f"{LOCAL} status")
+    hosts[0].start(line)
     expect_pair(hosts)
     assert not is_open(hosts)
-    assert "Tromsø" in hosts[1].run("python3 -m ddb --credentials admin.ddb get city")
+    assert "Tromsø" in hosts[1].run("python3 -m ddb --credentials NAME.ddb get city")
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "h2"])
@@ -185,11 +178,7 @@ def test_a_new_node_does_not_expose_a_private_cluster(hosts, host):
     line = registry.advice("To add a node")
     run_alone(hosts[1], writes=True)
     hosts[1].start(f"{line} --host {host} --port 8051 --data-dir ddb-data-8050").says("leads term")
-    new = hosts[1].start(f"{line} --data-dir new")
-    command = COMMAND.search(new.says("This node is waiting").output.partition("not secured yet")[2])[1]
-    assert not is_open(hosts)
-    hosts[1].run(command)
-    new.says("caught up from")
+    hosts[1].start(f"{line} --data-dir new").says("caught up from")
     assert not is_open(hosts)
 
 
@@ -249,9 +238,11 @@ def test_a_running_unsecured_cluster_can_be_secured(hosts):
     expect_pair(hosts)
     registry.stop()
     registry = hosts[0].start(f"{REGISTRY} --secure")
-    for node, prompt in zip(nodes, ["To add a node", "To add another one"]):
+    registry.says("keep its --insecure").says("listening on")
+    code = hosts[0].run("python3 -m ddb invite --uses 2").split()[-1]
+    for node in nodes:
         node.stop()
-        node.host.start(registry.advice(prompt)).says("listening on")
+        node.host.start(f"{node.command} --join {code}").says("listening on")
         assert is_open(hosts)
     hosts[0].run(f"{LOCAL} user add admin --admin && {LOCAL} secure")
     wait(lambda: not is_open(hosts))

@@ -216,6 +216,7 @@ def test_a_backup_is_restored(release: str, tmp_path: Path) -> None:
     (tmp_path / "restored").mkdir()
     cluster = Cluster(tmp_path / "restored", 1, registry=False)
     (node,) = cluster.nodes
+    node.is_secured = True  # it has no certificate, so it serves only its socket
     done = processes.run("ddb.tools.cli.main", "restore", tmp_path / "backup.db", "--data-dir", node.directory)
     assert done.returncode == 0, done.stderr
     with cluster:

@@ -47,10 +47,11 @@ def test_a_node_with_a_certificate_warns_while_it_accepts_anonymous_remote_clien
     one = Simulated(1)
     one.settle()
     node = one.node(one.leader)
-    for is_secured in (False, True):  # else somebody has started it with --insecure
+    for is_secured in (False, True):
         for address in ("127.0.0.1", "10.0.0.1"):
             with (
                 mock.patch.object(node.service.status, "_host", address),
+                mock.patch.object(node.identity, "is_insecure", True),
                 mock.patch.object(type(node.identity), "has_certificate", is_secured),
             ):
                 warned = any("run `ddb secure`" in warning for warning in node.service.status.warnings())
@@ -154,6 +155,7 @@ def test_removing_a_machine_closes_its_open_peer_connection(secured_nodes: None,
 def test_secure_ends_anonymous_access_but_only_once_there_is_an_administrator() -> None:
     one = Simulated(1)
     one.settle()
+    one.node(one.leader).identity.is_insecure = True
     with secured(), mock.patch.object(one.node(one.leader).service, "_has_certificate", True):
         anonymous = Talk(one, one.leader, "")
         add_user(one, "bob", {"": "rw"})

@@ -80,9 +80,10 @@ def reason_of(error: OSError | UnicodeError) -> str:
     if isinstance(error, TimeoutError):
         return LATE
     if hasattr(error, "library") and not sys.is_finalizing():  # it is an ssl.SSLError, and imports still work
-        from ddb.security.tls import reason_of as reason_of_tls
+        from ddb.security import tls
 
-        return reason_of_tls(error)  # type: ignore[arg-type]
+        reason = tls.reason_of(error)  # type: ignore[arg-type]
+        return f"{reason}; check the address, or use its Unix socket" if reason == tls.NO_TLS else reason
     if isinstance(error, OSError):
         text = error.strerror or str(error) or type(error).__name__
         if text.startswith("Connect call failed") and error.errno:  # asyncio uses this text whatever the cause
