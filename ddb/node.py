@@ -165,9 +165,10 @@ class Node:
 
     def _can_answer(self) -> bool:
         """Whether this node can serve clients: it has caught up with a leader at least once, and if the cluster is
-        secured, its first administrator exists."""
+        new and secured, its first administrator exists."""
         replica = self.engine.replica
-        lacks_administrator = self.identity.is_secured(replica.raft.config) and not replica.machine.users.by_id
+        config = replica.raft.config
+        lacks_administrator = self.identity.is_secured(config) and not (replica.machine.users.by_id or config.ancestors)
         return math.isfinite(replica.reads.lag_s(self.loop.now())) and not lacks_administrator
 
     # --- from the engine to the cluster -------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
-from ddb.discovery.registration import Discovery
+from ddb.discovery.registration import USER_MARK, Discovery
 from ddb.errors import DdbError, StartupError
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.grammar import LEVELS
@@ -188,4 +188,4 @@ class Founder:
         """The removed nodes and machines that only the registry knows of, because this cluster was restored from a
         backup that is older than their removal."""
         known = self._discovery.removed if self._discovery is not None else ()
-        return sorted(set(known).difference(self._raft.config.removed))
+        return sorted({id for id in known if not id.startswith(USER_MARK)}.difference(self._raft.config.removed))

@@ -44,7 +44,7 @@ class Grant:
     admin: str | None = None  # in a secured cluster: the hash of the first administrator's token
     # The registry is secured, but still accepts plain connections until its cluster is secured, too.
     open: bool = False
-    removed: tuple[str, ...] = ()  # the nodes and machines that were removed from a secured cluster, and are refused
+    removed: tuple[str, ...] = ()  # the nodes, machines and users' marks that were removed from a secured cluster
     replaced: tuple[str, ...] = ()  # former clusters that a new one has replaced, for example after `ddb restore`
 
 

@@ -72,7 +72,12 @@ class Gatekeeper:
             raise Overloaded(f"The registry has reached its limit of {NODES_MAX} nodes.")
         if node.cluster is not None:
             self._notice_rival(node, connection)
-            self._serve_cluster(node, nodes)
+            try:
+                self._serve_cluster(node, nodes)
+            except WrongCluster as error:  # a restored node must refuse removed users while it waits for consent
+                if self._bootstrap.grant.removed:
+                    error.fields["removed"] = self._bootstrap.grant.removed
+                raise
             if self._member is None or node.holds.members != 0:  # a node that is still joining has no data to report
                 self._member = node
             self._security.has_registered(node, request, was_waiting=known is not None and known.cluster is None)

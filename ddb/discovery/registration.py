@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 RETRY_S: Final = 0.2
 REPLY_TIMEOUT_S: Final = 2.0  # if the registry does not reply within this time, the node reconnects
 REGISTER_EVERY_S_MAX: Final = 60.0
+USER_MARK: Final = "user:"  # how the mark of a removed user begins (service/removed_users.py)
+MARKS_MAX: Final = 1000  # in one registration
 GIVE_WAY: Final = "give_way"  # in a refusal: the node should leave its unused cluster for the registry's
 CHECK_ADDRESS: Final = "Set -ra to the address that the registry logs at startup (port 8080 by default)."
 NOT_A_REGISTRY: Final = f"it sent an unexpected response. {CHECK_ADDRESS}"
@@ -63,7 +65,8 @@ class Discovery:
         self.warning: str | None = None  # the current problem with the registry, which `status` shows
         self.refusal: str | None = None  # the error code of the latest registration on the present connection
         self.remedy = UNREACHED  # what to do while the node is not registered
-        self.removed: tuple[str, ...] = ()  # the nodes and machines that the registry lists as removed
+        self.removed = frozenset[str]()  # the nodes, machines and users' marks that the registry lists as removed
+        self.removed_users: set[str] = set()  # the marks that this node reports, unless the registry lists them
         self.sources: dict[str, str] = {}  # by id: the IP addresses from which nodes with automatic addresses register
         self.ends = Ends()  # those of the latest connection
         self.on_open: Callable[[Ends], None] = lambda ends: None  # called before the first request on a connection
@@ -111,11 +114,19 @@ class Discovery:
         timeout_s = REPLY_TIMEOUT_S
         if self.settle_address is None:
             self._request = {"op": "register", **self._introduce()}
+            if marks := self.removed_users - self.removed:
+                self._request["removed_users"] = sorted(marks)[:MARKS_MAX]
             self.ask(self._request, self._registered)
         else:
             timeout_s += LOOKUP_TIMEOUT_S
             self.ask({"op": "resolve", "id": self._introduce()["id"], "host": socket.gethostname()}, self._resolved)
         self._schedule(timeout_s, partial(self._channel.end, f"no response within {timeout_s:g} s"))
+
+    def report_removed(self, marks: list[str]) -> None:
+        """Tell the registry, as soon as possible, that the users with these `marks` were removed."""
+        self.removed_users.update(marks)
+        if self.registered and not self._closed:
+            self.register()
 
     def _resolved(self, reply: dict[str, Any]) -> None:
         if reply.get("error") not in (None, BadRequest.code):  # after a bad request, `register` finds the cause
@@ -190,6 +201,7 @@ class Discovery:
 
     def _registered(self, reply: dict[str, Any]) -> None:
         self.refusal = reply.get("error")
+        self.removed = frozenset(map(str, reply.get("removed", ())))
         if str(reply.get("message")).startswith(f"{NO_OPERATION} 'register'"):  # as a node answers
             self._refused(IS_A_NODE)
             return
@@ -226,7 +238,6 @@ class Discovery:
         self._was_refused = False
         self._logged_reasons.clear()
         self._on_replaced = None
-        self.removed = tuple(map(str, reply.get("removed", ())))
         if type(warning := reply.get("warning")) is str:
             self._warn(warning)
         else:

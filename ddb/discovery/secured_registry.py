@@ -179,11 +179,8 @@ class SecuredRegistry:
             grant = replace(grant, removed=tuple(name for name in grant.removed if name not in own))
         # Believe reports of removals only if all connections need a certificate. Otherwise anybody could send one.
         if self._issuer is not None and not grant.open:
-            ids = request.get("removed", [])
-            if type(ids) is not list or not all(type(id) is str for id in ids):
-                raise BadRequest("`removed` must be a list of ids.")
-            news = sorted(set(ids).difference(grant.removed))
-            grant = replace(grant, removed=(*grant.removed, *news))
+            news, marks = (_unlisted(request, field, grant.removed) for field in ("removed", "removed_users"))
+            grant = replace(grant, removed=(*grant.removed, *news, *marks))
             self._records.compare(node, news, is_invited)
         self._bootstrap.learn(grant)
         if self._admin_file is not None and not grant.open:
@@ -263,3 +260,10 @@ class SecuredRegistry:
         code = self._secured().invite(uses)
         options = self.instructions.node_options(code)[0]
         return {"code": code, "address": self.instructions.address, "uses": uses, "options": options}
+
+
+def _unlisted(request: Request, field: str, listed: tuple[str, ...]) -> list[str]:
+    ids = request.get(field, [])
+    if type(ids) is not list or not all(type(id) is str for id in ids):
+        raise BadRequest(f"`{field}` must be a list of ids.")
+    return sorted(set(ids).difference(listed))

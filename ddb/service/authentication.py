@@ -35,6 +35,7 @@ from ddb.protocol.operations import OPERATIONS, Action, Operation, Who
 from ddb.protocol.phrases import WAITS_TO_JOIN
 from ddb.replica.replica import Replica
 from ddb.security.credentials import NEW_ADMIN, hash_token
+from ddb.service.removed_users import RemovedUsers
 from ddb.state.users import REVOKED, User
 
 NEW: Final = f"This node can't serve requests while it {WAITS_TO_JOIN} a cluster. If this persists, check its log."
@@ -48,7 +49,15 @@ _BY_KEYS: Final = Who.BY_KEYS  # cached, because looking up an enum member on ev
 class Authentication:
     """Authenticates and authorizes the requests at one node. `order` keeps each connection's requests in order."""
 
-    def __init__(self, identity: NodeIdentity, replica: Replica, removals: Removals, order: RequestOrder) -> None:
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        replica: Replica,
+        removals: Removals,
+        removed_users: RemovedUsers,
+        order: RequestOrder,
+    ) -> None:
+        self._removed_users = removed_users
         self._identity = identity
         self._replica = replica
         self._removals = removals
@@ -197,12 +206,14 @@ class Authentication:
                 raise Unauthorized(f"This cluster has no users yet. {NEW_ADMIN}")
             if user is None:
                 raise Unauthorized(f"{REVOKED} {NEW_ADMIN}")
+            self._removed_users.check(user)
             return user
 
         replica = self._replica
         is_new = self._identity.cluster_id is None
         user = replica.machine.users.with_token(hash_token(token))
         if user is not None and self._changed_in_log.get(user.name, 0) <= replica.machine.applied:
+            self._removed_users.check(user)
             then(user)
             return
         responder.connection.set_user(None)

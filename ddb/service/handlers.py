@@ -42,6 +42,7 @@ from ddb.service.leader_requests import Forwarding
 from ddb.service.live_page import LivePage
 from ddb.service.metrics import Metrics
 from ddb.service.reading import Reading
+from ddb.service.removed_users import RemovedUsers
 from ddb.service.status import Status
 from ddb.service.surveys import Surveys
 from ddb.service.watchers import Watchers
@@ -105,7 +106,8 @@ class NodeService:
         self.operations = OPERATIONS
         self._help = Help(TOPICS)
         self.routes = {**node_routes(), **web.routes("index.html", lambda: server.pages)}
-        self.authentication = Authentication(identity, replica, cluster.removals, self.order)
+        self._removed_users = RemovedUsers(identity, replica, cluster.contacts.discovery, system.disk)
+        self.authentication = Authentication(identity, replica, cluster.removals, self._removed_users, self.order)
         check_rights = self.authentication.check
         self.watchers = Watchers(replica, engine.history, loop.now, check_rights)
         self.health = Health(
@@ -360,6 +362,7 @@ class NodeService:
         self._traces.tick(now)
         self._calls.expire(now)
         self._administration.tick(now)
+        self._removed_users.tick(now)
 
     def leave(self) -> None:
         """Take no more requests, and end all watches."""

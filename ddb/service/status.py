@@ -16,6 +16,7 @@ from ddb.protocol.commands import whole
 from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Member
 from ddb.security.joining import is_exposed
+from ddb.service.removed_users import no_administrator
 from ddb.service.watchers import Watchers
 from ddb.tracing.health import Health
 from ddb.util.version import __version__
@@ -180,6 +181,8 @@ class Status:
         name = self._identity.name
         if refusal := advice.half_secured(self._identity, self._state.raft.config):
             yield refusal
+        if warning := no_administrator(self._identity, self._engine.replica):
+            yield warning
         if self._identity.has_certificate and self.is_port_exposed:
             yield (
                 "Anyone on the network can still read and modify all data. When all nodes and clients are ready, run "

@@ -7,9 +7,9 @@
     ddb.sock        takes the connections of local programs
     ddb.log         the output of a node that a program has started (local/embedded.py)
     ddb.address     where such a node last listened
-    private         marks a node that listened only on loopback (cluster/data_reuse.py)
     secured         marks a node that learnt from a peer that its cluster is secured
     restored.json   marks a restored node that still watches its old cluster (cluster/fence.py)
+    removed.json    which users this node has seen removed (service/removed_users.py)
     ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the node no longer uses, with the reason in why.txt
@@ -68,7 +68,7 @@ HOST_FILES: Final = frozenset(
 """Files that hold no replicated data. They stay in place when `set_aside` moves the rest into a folder."""
 _OWN_FILE: Final = re.compile(
     r"log|private|secured|running|(state|backup|incoming|outgoing)\.db(-wal|-shm|-journal|\.new)?|certificate-\w+\.pem"
-    r"|(identity|restored|backup|network|registry|certificate)\.(json|new)"
+    r"|(identity|restored|removed|backup|network|registry|certificate)\.(json|new)"
 )
 START: Final = re.compile(r"[0-9]{1,9}-[\w.]{1,16}")
 

@@ -262,15 +262,15 @@ def test_adding_a_user_twice_never_advises_deleting_the_only_token(cluster: Clus
 def test_the_command_refuses_a_limit_that_would_have_no_effect(cluster: Cluster, tmp_path: Path, capsys) -> None:
     file = tmp_path / "limited.ddb"
     words = ["--server", cluster.leader().address, "--credentials", str(cluster.registry.directory / "admin.ddb")]
-    for line, said in (
+    for typed, said in (
         (f"add limited --file {file} --allow c/:r --allow c/secret/:none", "has r on 'c/'"),
         (f"add limited --file {file} --all-keys rw --allow c/prod/:r", "has rw on all keys"),
         (f"add limited --file {file} --allow c/:none --allow c/:r", "two different rights"),
         (f"add limited --file {file} --allow :rw", "use --all-keys rw"),
         ("allow ruler --allow c/:none", "is an administrator"),
     ):
-        assert main([*words, "user", *line.split()]) != 0 and said in capsys.readouterr().err and not file.exists()
-    for line, rights, mentions_purge in (
+        assert main([*words, "user", *typed.split()]) != 0 and said in capsys.readouterr().err and not file.exists()
+    for typed, rights, mentions_purge in (
         (f"add limited --file {file} --allow c/prod/:r --allow d/:r", "", False),
         ("allow limited --allow c/:rw", "may use: c/:rw, d/:r\n", True),
         ("allow limited --allow c/:none --allow d/:rw", "may use: d/:rw\n", False),
@@ -278,7 +278,7 @@ def test_the_command_refuses_a_limit_that_would_have_no_effect(cluster: Cluster,
         ("allow limited --all-keys none", "may use: nothing\n", False),
         ("remove limited", "", False),
     ):
-        assert main([*words, "user", *line.split()]) == 0
+        assert main([*words, "user", *typed.split()]) == 0
         out, err = capsys.readouterr()
         assert out.endswith(rights) and ("ddb purge" in err) == mentions_purge
 

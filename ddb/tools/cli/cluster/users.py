@@ -122,9 +122,8 @@ def user(client: Client, args: argparse.Namespace) -> int:
             raise UsageError("--like copies all rights. Use it alone, and then change them with `ddb user allow`.")
         return _add(client, args, _rights_of(client, args.like))
     if bool(allow) != (action in ("add", "allow")):
-        raise UsageError(
-            f"`ddb user {action}` {'does not accept' if allow else 'requires'} --allow, --all-keys, --admin or --metrics."
-        )
+        verb = "does not accept" if allow else "requires"
+        raise UsageError(f"`ddb user {action}` {verb} --allow, --all-keys, --admin or --metrics.")
     if args.file is not None and action != "add":
         raise UsageError(f"`ddb user {action}` does not accept --file.")
     if action == "list":
