@@ -23,9 +23,9 @@ def encoding_of(beginning: bytes) -> str:
     return "utf-16" if beginning.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
 
 
-def decode(data: bytes, errors: str = "strict", keep_ends: bool = False) -> str:
-    """Decode `data`, and drop its byte order mark. Unless `keep_ends` is set, each line ending becomes "\\n"."""
-    return io.TextIOWrapper(io.BytesIO(data), encoding_of(data), errors, "" if keep_ends else None).read()
+def decode(data: bytes, errors: str = "strict") -> str:
+    """Decode `data`, and drop its byte order mark. Each line ending becomes "\\n"."""
+    return io.TextIOWrapper(io.BytesIO(data), encoding_of(data), errors).read()
 
 
 def read(path: str | os.PathLike[str], errors: str = "strict") -> str:
@@ -49,6 +49,8 @@ def read_within(source: IO[bytes], bytes_max: int) -> bytes | None:
 
 def stream(source: IO[bytes], errors: str = "strict", keep_ends: bool = False) -> io.TextIOWrapper:
     """Wrap the buffered `source` in a text file that decodes like `decode`, and closes `source` at its end.
+
+    With `keep_ends`, line endings stay as they are.
 
     A line from a pipe can be read as soon as it has arrived. Only after a CR does the reader wait for one more
     character, which may be an LF.

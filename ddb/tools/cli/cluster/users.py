@@ -216,8 +216,9 @@ def _shown(allow: dict[str, Any]) -> str:
 def secure(client: Client, args: argparse.Namespace) -> int:
     """Require credentials from all clients from now on.
 
-    This is the last step in securing a running cluster (docs/security.md). First restart each node with --join and give
-    every client its credentials. A cluster that was secured from the start does not need this command.
+    This is the last step in securing a running cluster (docs/security.md). First restart each node with --join, keeping
+    its --insecure, and give every client its credentials. A cluster that was secured from the start does not need this
+    command.
     """
     reply = client.call({"op": "secure"})
     return show(args, reply, f"clients need credentials as of revision {reply['rev']}")
