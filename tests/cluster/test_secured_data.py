@@ -16,7 +16,7 @@ from ddb.errors import Unauthorized, Unreachable
 from ddb.protocol.host_port import parse_address
 from tests.support import processes
 from tests.support.copies import TRANSIENT
-from tests.support.harness import Cluster, ask, wait
+from tests.support.harness import Cluster, ask, exchange, wait
 
 pytestmark = pytest.mark.slow
 
@@ -80,8 +80,14 @@ def test_a_node_closes_its_port_when_it_receives_such_data_from_another(stopped:
         wait(lambda: cluster.registry.ask(op="status")["cluster"], what="the registry adopts the cluster")
         newcomer = cluster.new_node()
         newcomer.flags = []
+        cluster.nodes[0].stop_signal()
         newcomer.start()
-        wait(lambda: REFUSAL in ask(newcomer.address, op="ping").get("message", ""))
+        with socket.create_connection(parse_address(newcomer.address), timeout=30) as early:
+            assert exchange(early, {"op": "ping"})["ok"]
+            cluster.nodes[0].cont()
+            wait(lambda: REFUSAL in ask(newcomer.address, op="ping").get("message", ""))
+            with pytest.raises(ConnectionError):
+                exchange(early, {"op": "get", "key": "password", "read": "stale"})
         assert REFUSAL in " ".join(ask(newcomer.socket, op="status")["warnings"])
 
 
