@@ -132,12 +132,13 @@ class Node:
         return cluster
 
     def _start(self, settings: NodeSettings) -> None:
-        certificate = self.identity.certificate
+        identity, raft = self.identity, self.engine.replica.raft
+        certificate = identity.certificate
         authentication = self.service.authentication
         access = Access(
             encrypt=certificate.accept if certificate else None,
             requires_tls=authentication.requires_tls,
-            refusal=lambda: advice.half_secured(self.identity, self.engine.replica.raft.config),
+            refusal=lambda: advice.half_secured(identity, raft.config),
             is_known=authentication.knows,
         )
         self.server.serve(self.service, access)

@@ -13,12 +13,12 @@ class Access:
 
     encrypt: Callable[[socket.socket], socket.socket] | None = None  # wraps an accepted socket in TLS
     requires_tls: Callable[[], bool] = lambda: False  # whether the server requires TLS
-    refusal: Callable[[], str] = lambda: ""  # why it does, if the usual explanation would mislead a client
     is_known: Callable[[str], bool] = lambda token: False  # whether this token belongs to a user
     admits: Callable[[str], bool] = lambda machine: False  # whether this machine's certificate authenticates it
     # Gets the HOST:PORT of a client that is set up for another cluster: it trusts another authority, uses TLS at an
     # open server, or tries to register without TLS at a secured one.
     on_mismatch: Callable[[str], None] = lambda peer: None
+    refusal: Callable[[], str] = lambda: ""  # why TLS is required, if the usual explanation would mislead a client
 
 
 @dataclass(slots=True)

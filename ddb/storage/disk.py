@@ -163,8 +163,8 @@ class Disk:
     # -- handles
 
     def open(self, path: Path) -> int:
-        """Open `path` for reading and writing; it is created if it is not there."""
-        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        """Open `path` for reading and writing; if it is not there, create it for its owner alone."""
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
     def open_to_read(self, path: Path) -> int:
         """Open `path` for reading alone. Raises FileNotFoundError if it is not there."""

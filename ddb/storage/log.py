@@ -138,7 +138,8 @@ class Log:
             self._waiting.append((hard_state, encode(hard_state)))
         if reset is not None:
             self._cut(reset)
-            self.begin_segment()  # the old entries may hold values that were purged meanwhile (engine/purge.py)
+            if self.segments[-1].places:  # these entries may hold values that were purged meanwhile (engine/purge.py)
+                self.begin_segment()
         for batch in batches:
             first = batch.first
             term = batch.term

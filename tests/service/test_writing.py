@@ -13,7 +13,7 @@ from ddb.service.writing import RangeDelete, Writing
 def test_a_lagging_node_catches_up_on_the_feature_level_before_refusing_a_new_kind_of_write() -> None:
     raft, writes, reads, other = (mock.Mock() for _ in range(4))
     raft.config.level = 3
-    Writing(raft, writes, reads, other, other, other).write(
+    Writing(raft, writes, reads, other, other, other, other).write(
         {"op": "put", "key": "a", "value": 1, "keep_ttl": True}, other
     )
     assert not writes.add.called
@@ -30,7 +30,7 @@ def test_a_write_that_waits_for_its_node_to_catch_up_keeps_its_user_and_deadline
     check_rights = mock.Mock(side_effect=[Forbidden("Not yet."), None] if lags_in == "rights" else None)
     responder = mock.Mock(begin_by=12.5)
     request = {"op": "put", "key": "a", "value": 1, "keep_ttl": True}
-    Writing(raft, writes, reads, other, check_rights, other).write(request, responder, user=7)
+    Writing(raft, writes, reads, other, check_rights, other, other).write(request, responder, user=7)
     assert not writes.add.called and responder.connection.await_reply.called
     raft.config.level = 4
     reads.confirm.call_args.args[1]()

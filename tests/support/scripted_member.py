@@ -173,10 +173,10 @@ class ScriptedReplica(ScriptedMember):
         for peer in voters[1:] + learners:
             self.replica.connected(peer)
 
-    def _look_up(self, table, command, applied):
+    def _look_up(self, table, command, applied, past_begins):
         self.work(self.read_s)
         self.looked_up.append(command)
-        return History().answer(table, command, applied)
+        return History().answer(table, command, applied, past_begins)
 
     def _push(self):
         self.pushed = list(self.sent)

@@ -142,7 +142,7 @@ def test_a_pipeline_keeps_its_order_if_only_some_of_its_sessions_have_ended(do: 
 
     assert send() == send() == [None, None] and len(relay.opened) == 2
     relay.expire(relay.opened[0])
-    assert send() == [errors.SessionExpired, None] and do(db.get(KEY)).value == 1
+    assert send() == [None, None] and do(db.get(KEY)).value == 1
 
 
 def test_a_session_that_ends_after_a_lost_reply_leaves_the_outcome_unknown(do: Program, db: Any, relay: Relay) -> None:

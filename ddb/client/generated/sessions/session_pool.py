@@ -145,7 +145,7 @@ class SessionPool(Numbering):
             return super()._note(begun, outcome)
         with self._state.lock:
             if not begun.window.expired:
-                for window in self._windows:  # the cause, such as a restore, has probably ended all of them
+                for window in self._windows:  # the cause, such as a restore or a purge, has probably ended others
                     window.expired = True
         return outcome.definite
 

@@ -167,7 +167,6 @@ def _open_exclusively(disk: Disk, part: Path) -> Iterator[int]:
         if not disk.is_at(lock, lock_path):  # its last holder has just removed it, so this lock keeps nobody out
             raise in_use
         opened.callback(remove_if_there, disk, lock_path)
-        part.touch(0o600)  # another user who opened it before `make_private` could read it afterwards
         handle = disk.open(part)
         opened.callback(disk.close, handle)
         try:

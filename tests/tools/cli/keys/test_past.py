@@ -112,7 +112,7 @@ def lose_versions(node, loss, rng, patch):
         node.history.forget(node.machine.applied)
         node.store.versions.add_gap([key], node.machine.applied)
         begun = node.begin()
-        begun.write_without(key)
+        begun.write_without((key, key + "\0"))
         node.store.finish_checkpoint(begun)
     elif loss == "damage":
         node.checkpoint()
