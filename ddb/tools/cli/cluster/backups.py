@@ -127,7 +127,6 @@ def back_up(
     disk = disk or Disk()
     part = target.with_name(f"{target.name}.part")
     with _open_exclusively(disk, part) as handle:
-        disk.make_private(part)  # the backup has all data of the cluster, so other users must not read it
         node, request, reply = _fetch(client, disk, handle, patience_s, show)
         disk.fdatasync(handle)
         show("verifying")
@@ -167,6 +166,7 @@ def _open_exclusively(disk: Disk, part: Path) -> Iterator[int]:
         if not disk.is_at(lock, lock_path):  # its last holder has just removed it, so this lock keeps nobody out
             raise in_use
         opened.callback(remove_if_there, disk, lock_path)
+        remove_if_there(disk, part)  # others may have access to it, while a new file is private
         handle = disk.open(part)
         opened.callback(disk.close, handle)
         try:

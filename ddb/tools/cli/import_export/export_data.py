@@ -35,6 +35,7 @@ from ddb.tools.cli.console import OK, UsageError, complain, new_file
 from ddb.tools.cli.keys.changes import ask_about_the_past, history_pages
 from ddb.tools.cli.progress import Progress, Show, insist
 from ddb.util.plural import plural
+from ddb.util.system import IS_UNIX
 from ddb.util.terminal import escaped
 
 PAGE_ITEMS: Final = 2000
@@ -94,6 +95,8 @@ def _to_file(work: Exporter, target: Path, restart: bool) -> str:
     """Write the export to FILE.part, and rename that to `target` when it is complete. Returns a summary for the
     user."""
     part = target.with_name(f"{target.name}.part")
+    if part.is_symlink() or (IS_UNIX and part.exists() and part.stat().st_uid != os.geteuid()):
+        raise UsageError(f"{part} is a link or belongs to another user, who could read the export. Remove it first.")
     with open(part, "a+b", opener=lambda path, flags: os.open(path, flags, 0o600)) as out:
         if not _lock(out):
             raise UsageError(f"Another export is writing to {part}.")

@@ -96,6 +96,15 @@ def test_only_its_owner_can_read_an_export_from_the_moment_it_is_created(
     assert out.stat().st_mode & 0o777 == 0o600 and b"secret" in out.read_bytes()
 
 
+@pytest.mark.parametrize("command", ["export", "backup"])
+def test_a_link_in_place_of_the_unfinished_file_gets_no_data(source: Client, tmp_path: Path, command: str) -> None:
+    (tmp_path / "theirs").write_text("unchanged")
+    (tmp_path / "out.part").symlink_to("theirs")
+    done = run_raw(source, command, str(tmp_path / "out"))
+    assert done.returncode == (2 if command == "export" else 0) and (tmp_path / "theirs").read_text() == "unchanged"
+    assert command == "export" or (tmp_path / "out").lstat().st_mode & 0o777 == 0o600
+
+
 def test_export_can_be_piped_into_import(source: Client, target: Client) -> None:
     source.put("user/1", "Ann")
     source.put("other", "x")
