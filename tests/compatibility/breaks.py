@@ -34,7 +34,7 @@ BREAKS = [
     Break("grep -- --join registry.log", "ddb invite --data-dir DIR"),
     Break("ddb --server 127.0.0.1:8060 scan", "ddb --server trial/ddb.sock scan"),
     Break("ddb node --join CODE", "ddb node --join CODE --insecure"),
-    Break("ddb put logo @logo.png", "ddb put logo --file logo.png"),
+    Break("ddb put motd @motd.txt", "ddb put motd --file motd.txt"),
     Break("ddb put KEY -", "ddb put KEY --file -"),
     Break("ddb put KEY @@ada", "ddb put KEY --value @ada"),
     Break("--if-value @FILE", "--if-file FILE"),

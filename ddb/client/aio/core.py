@@ -179,7 +179,7 @@ class Core(LeaseOwner):
         return outcomes[:first]
 
     def session(self, *, timeout_s: float | None = None) -> Session:
-        """Return a `Session` for exactly-once writes. After an hour of inactivity, they raise `SessionExpired`.
+        """Return a `Session` for exactly-once writes. After an idle hour or a purge, they may raise `SessionExpired`.
 
         >>> async with db.session():
         ...     (await db.incr("visits")).value

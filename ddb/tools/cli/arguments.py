@@ -37,6 +37,11 @@ NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
 OPTION: Final = r"--?[A-Za-z]"  # how an option begins
 
 
+def file_to_read(text: str) -> File:
+    """Mark an argument as the name of a file with a value or keys. Use it as an Argument's `kind`."""
+    return File(non_empty(text))
+
+
 class Argument:
     """A positional argument or an option of a command. Its form is parsed from `usage`, the text that the help shows:
 
@@ -73,6 +78,7 @@ class Argument:
         self.default = [] if self.is_many else default if self.value else False
         self.sets = sets or {}
         self.replaces = replaces
+        self.reads_file = kind is file_to_read
         self._kind = kind
 
     def convert(self, text: str) -> Any:
@@ -351,11 +357,6 @@ def integer(text: str) -> int:
         raise argparse.ArgumentTypeError(wrong) from None
 
 
-def file_to_read(text: str) -> File:
-    """Mark an argument as the name of a file with a value or keys. Use it as an Argument's `kind`."""
-    return File(non_empty(text))
-
-
 # Other tools read a file for `@NAME`, and standard input for `-`. A user's text may look the same, so the next three
 # kinds refuse to guess.
 
@@ -465,6 +466,8 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             # In `ddb lock -- COMMAND`, the first word of COMMAND must not be mistaken for the missing name of the lock.
             if not given and any("[--" in one.usage for one in command.positionals):
                 raise UsageError(f"{command.positionals[0].value} is missing. Try: ddb {command.name} --help")
+            if "-" in left and command.option("--key") and command.positionals[0].is_many:
+                plain_key("-")  # `ddb del -- "$key"` must not read standard input
             given += left
             break
         # Editors and web pages often turn `--` into one long dash, which then gets pasted into the command line.
@@ -483,10 +486,10 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             continue
         if option is None:
             raise UsageError(_no_option(command, flag, word))
-        if equals and option.replaces and option.value == "PATH":  # or `ddb put bio "$text"` could store any file
+        if equals and option.reads_file:  # as in `ddb put bio "$text"`
             raise UsageError(
                 f"{flag}=PATH could be a user's text. Write {flag} PATH as two words to read the file, "
-                f"or --{option.name} {option.replaces} for the text itself."
+                "or pass the text with --key or --value."
             )
         if not option.value:
             if equals:

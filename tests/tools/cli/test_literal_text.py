@@ -54,6 +54,8 @@ def test_the_text_of_an_option_stands_for_itself(client: Client, run: Run, text:
         ),
         *((line, ("--key KEY", "$(cat FILE)")) for line in ("put % @secret v", "put % - v", "incr % @@a", "incr % -")),
         *((line, ("--key KEY", "--file PATH")) for line in ("get % @secret", "del % a @secret", "del @a --key b %")),
+        *((line, ("--key KEY", "standard input")) for line in ("get -- -", "del -- a -")),
+        *((line, ("two words", "--value")) for line in ("put bio --file=secret", "del a --if-file=-")),
     ],
 )
 def test_an_ambiguous_positional_is_refused_with_both_ways_to_write_it(
@@ -68,8 +70,8 @@ def test_an_ambiguous_positional_is_refused_with_both_ways_to_write_it(
     ("line", "cause"),
     [
         ("put bio --file=secret", "Write --file PATH as two words"),
-        ("queue put mail --file=secret", "or --value VALUE for the text itself"),
-        ("del --file=secret", "or --key KEY for the text itself"),
+        ("queue put mail --file=secret", "or pass the text with --key or --value"),
+        ("del --file=secret", "or pass the text with --key or --value"),
         ("put bio text --file secret", "--file already gives the value"),
         ("put bio --value text --file secret", "VALUE is given twice"),
         ("put --key a --key b text", "KEY is given twice"),

@@ -46,7 +46,7 @@ from ddb.tools.cli.console import (
     say_json,
     say_who_stops,
 )
-from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, time_left
+from ddb.tools.cli.formats import ALL_FORMATS, Sheet, raw_bytes, sheet_for, show_row, time_left
 from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
@@ -188,7 +188,7 @@ def get(client: Sender, args: argparse.Namespace) -> int:
     """
     keys = console.keys(args.key)
     when = {} if args.rev is None else {"rev": args.rev}
-    sheet = sheet_for(args, _ITEM, "value")
+    sheet = _sheet_of_items(args)
     code, items = OK, []
     for key in keys:
         try:
@@ -207,7 +207,7 @@ def get(client: Sender, args: argparse.Namespace) -> int:
         elif args.output == "raw" and len(keys) == 1:
             console.write(raw_bytes(reply["value"]))
         elif sheet:
-            sheet.show([reply])
+            sheet.show([_with_type(reply)])
         elif len(keys) == 1:
             _say_value(reply["value"])
             if "ttl" in reply and sys.stdout.isatty():
@@ -216,6 +216,15 @@ def get(client: Sender, args: argparse.Namespace) -> int:
             items.append({**reply, "key": key})
     _show_items(items)
     return code
+
+
+def _sheet_of_items(args: argparse.Namespace) -> Sheet | None:
+    """CSV has a last column, `type`, with which `ddb import` restores each item exactly."""
+    return sheet_for(args, (*_ITEM, "type") if args.output == "csv" else _ITEM, "value")
+
+
+def _with_type(item: dict[str, Any]) -> dict[str, Any]:
+    return {**item, "type": "text" if type(item.get("value")) is str else "json"}
 
 
 def _show_items(items: list[dict[str, Any]], keys_only: bool = False) -> None:
@@ -343,10 +352,10 @@ def scan(client: Sender, args: argparse.Namespace) -> int:
     if args.keys_only:
         sheet = sheet_for(args, [name for name in _ITEM if name != "value"], "key")
     else:
-        sheet = sheet_for(args, (*_ITEM, "type") if args.output == "csv" else _ITEM, "value")
+        sheet = _sheet_of_items(args)
     for page in _pages(client, args):
         if sheet:
-            sheet.show([{**one, "type": "text" if type(one.get("value")) is str else "json"} for one in page["items"]])
+            sheet.show([_with_type(item) for item in page["items"]])
         else:
             _show_items(page["items"], args.keys_only)
     if not page["items"]:

@@ -67,6 +67,14 @@ def test_every_command_defuses_names_and_values(client: Client, run: Run, line: 
     assert any(cell.startswith("'=") for cell in shown) and not any(cell.startswith("=") for cell in shown)
 
 
+def test_the_output_of_get_is_imported_exactly_too(client: Client, run: Run, tmp_path: Path) -> None:
+    client.put("=k", "=1")
+    client.put("n", 5)
+    (tmp_path / "saved").write_bytes(run("get", "=k", "n", "-o", "csv").encode())
+    run("import", str(tmp_path / "saved"), "--into", "copy/")
+    assert [(item.key, item.value) for item in client.scan("copy/")] == [("copy/=k", "=1"), ("copy/n", 5)]
+
+
 @pytest.mark.parametrize("seed", range(size(3, 200)))
 def test_importing_a_scan_restores_every_key_and_value_with_its_type(
     client: Client, run: Run, tmp_path: Path, seed: int
