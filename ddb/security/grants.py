@@ -23,13 +23,14 @@ def enforceable(held: Allow, changes: Allow) -> dict[str, str]:
     """Complete `changes`, so that a user with the rights `held` can't do what they rule out. Raises BadRequest if that
     is impossible.
 
-    A change that removes or lowers the right on `config/` also removes a higher one on `config/prod/`, unless `changes`
-    name that prefix, too.
+    A change that removes or lowers the right on `config/` does the same to `config/prod/`, unless `changes` name
+    that prefix, too.
     """
+    limits = [one for one, right in changes.items() if not right or (right == READ and _exceeds(held.get(one), READ))]
     complete = dict(changes)
-    for prefix, right in changes.items():
-        if not right or (right == READ and _exceeds(held.get(prefix, ""), READ)):
-            complete = {one: "" for one in held if one.startswith(prefix) and _exceeds(held[one], right)} | complete
+    for below in held:
+        if any(below.startswith(limit) and _exceeds(held[below], changes[limit]) for limit in limits):
+            complete[below] = changes[max(filter(below.startswith, changes), key=len)]
     if len(complete) > max(len(changes), PREFIXES_MAX):
         raise BadRequest(f"This would revoke over {PREFIXES_MAX} rights. Revoke longer prefixes, or remove the user.")
     after = {**held, **complete}
@@ -56,5 +57,5 @@ def _overriding(held: Allow, prefix: str, right: str) -> str | None:
     return next((one for one in held if one != prefix and prefix.startswith(one) and _exceeds(held[one], right)), None)
 
 
-def _exceeds(right: str, other: str) -> bool:
-    return _STRENGTH.get(right, 0) > _STRENGTH.get(other, 0)
+def _exceeds(right: str | None, other: str) -> bool:
+    return _STRENGTH.get(right or "", 0) > _STRENGTH.get(other, 0)

@@ -267,12 +267,15 @@ def test_the_command_refuses_a_limit_that_would_have_no_effect(cluster: Cluster,
         (f"add limited --file {file} --all-keys rw --allow c/prod/:r", "has rw on all keys"),
         (f"add limited --file {file} --allow c/:none --allow c/:r", "two different rights"),
         (f"add limited --file {file} --allow :rw", "use --all-keys rw"),
+        (f"add limited --file {file} --allow c/:r,c/secret/:none", "repeat --allow"),
         ("allow ruler --allow c/:none", "is an administrator"),
     ):
         assert main([*words, "user", *typed.split()]) != 0 and said in capsys.readouterr().err and not file.exists()
     for typed, rights, mentions_purge in (
         (f"add limited --file {file} --allow c/prod/:r --allow d/:r", "", False),
         ("allow limited --allow c/:rw", "may use: c/:rw, d/:r\n", True),
+        ("allow limited --allow c/a/:rw", "may use: c/:rw, c/a/:rw, d/:r\n", False),
+        ("allow limited --allow c/:r", "may use: c/:r, c/a/:r, c/prod/:r, d/:r\n", False),
         ("allow limited --allow c/:none --allow d/:rw", "may use: d/:rw\n", False),
         ("allow limited --all-keys r", "may use: all keys (r), d/:rw\n", True),
         ("allow limited --all-keys none", "may use: nothing\n", False),

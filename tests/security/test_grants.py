@@ -33,6 +33,9 @@ def test_after_any_accepted_change_the_user_cannot_do_what_it_ruled_out():
             refused += 1
             assert any(len(right_on(held | changes, prefix + "!")) > len(right) for prefix, right in changes.items())
             continue
+        assert held | enforceable(held, enforceable(held, changes)) == after, (
+            "the node checks the command's result again"
+        )
         for key in (prefix + "!" for prefix in PREFIXES):
             named = max((prefix for prefix in changes if key.startswith(prefix)), key=len, default=None)
             if named is None:

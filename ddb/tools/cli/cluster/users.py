@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,8 +38,10 @@ RIGHTS: Final = {"r": "r", "rw": "rw", "none": ""}
 def _right(text: str) -> tuple[str, str]:
     """Parse a value of --allow, like `jobs/:rw`, into the prefix and the right."""
     prefix, colon, right = text.rpartition(":")
-    if not colon or right not in RIGHTS or not is_utf8(prefix):
-        raise argparse.ArgumentTypeError(f"{text!r} is not PREFIX:r, PREFIX:rw or PREFIX:none")
+    if not colon or right not in RIGHTS or not is_utf8(prefix) or re.search(":(r|rw|none)[, ]", prefix):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not PREFIX:r, PREFIX:rw or PREFIX:none; repeat --allow for several"
+        )
     if not prefix:
         raise argparse.ArgumentTypeError(f"{text!r} has an empty prefix; if you mean all keys, use --all-keys {right}")
     return prefix, RIGHTS[right]
