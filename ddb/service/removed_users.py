@@ -78,8 +78,9 @@ class RemovedUsers:
                 replica.writes.add(*prepare({"op": "user_remove", "name": user.name}), Continuation(self._remove_at))
         elif not revived and self._is_restored and not self._awaits_registry:
             self._is_restored = False
-            if names := ", ".join(sorted(repr(user.name) for user in replica.machine.users.by_id.values())):
-                log.warning("These users came back with the data: %s. Remove any that should be gone.", names)
+            users = replica.machine.users.by_id.values()
+            if names := ", ".join(sorted(repr(one.name) + " (administrator)" * one.rights.is_admin for one in users)):
+                log.warning("These users came back with their old rights: %s. Check them with `ddb user list`.", names)
             if warning := no_administrator(self._identity, replica):
                 log.warning("%s", warning)
 

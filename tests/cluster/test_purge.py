@@ -214,8 +214,20 @@ class Tally:
         self.total = 0
 
     @package.command
-    def add(self):
+    def add(self, note=""):
         self.total += 1
+
+
+def test_the_calls_of_a_replicated_object_fail_the_purge_until_its_advice_is_followed(tmp_path):
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        tally = cluster.client(timeout_s=HANG_S).replicated("tally", Tally)
+        tally.call(Tally.add, SECRET)
+        for which in (["ddb/object/tally/state"], ["--prefix", "ddb/object/t"], ["--prefix", "ddb/"]):
+            failed = ddb(cluster.addresses, "purge", *which, "--yes")
+            assert failed.returncode == 1 and "obj.reset(obj.read())" in failed.stderr
+        tally.reset(tally.read())
+        assert ddb(cluster.addresses, "purge", "ddb/object/tally/state", "--yes").returncode == 0
+        assert files_with_secret(tmp_path) == [] and tally.read().total == 1
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 12))])

@@ -56,7 +56,7 @@ def test_a_rotated_token_never_works_again(tmp_path, is_registry_down):
         with ddb.connect(node.address, credentials=leaked, timeout_s=HANG_S) as db, pytest.raises(Unauthorized):
             db.put("backdoor", 1)
         wait(lambda: users(node) == ['app "🗝'] and "has no administrator" in node.log)
-        assert """came back with the data: 'app "🗝'.""" in node.log
+        assert """came back with their old rights: 'app "🗝'.""" in node.log
         (advice,) = re.findall(r"run: ddb (--server .*)", "\n".join(node.status()["warnings"]))
         run(*shlex.split(advice.replace("NAME", "admin")), "--file", tmp_path / "new.ddb")
         with ddb.connect(node.address, credentials=tmp_path / "new.ddb", timeout_s=HANG_S) as db:
@@ -69,7 +69,7 @@ def test_without_the_registrys_data_the_users_that_come_back_are_listed(tmp_path
         run("--server", cluster.nodes[0].socket, "backup", tmp_path / "1.db")
     run("restore", tmp_path / "1.db", "--data-dir", tmp_path / "trial")
     with ddb.start_node(tmp_path / "trial") as node:
-        wait(lambda: "came back with the data: 'admin'." in node.log_path.read_text())
+        wait(lambda: "came back with their old rights: 'admin' (administrator)." in node.log_path.read_text())
 
 
 def test_a_name_and_a_token_can_be_used_again_and_the_last_release_reads_the_files(tmp_path):

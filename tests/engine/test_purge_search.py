@@ -141,7 +141,7 @@ def test_no_file_has_the_secret_after_a_purge(seed):
             db, stop = sim.connect(timeout_s=60), []
             working = sim.start(keep_working(sim, rng, stop), on="other")
             await asyncio.sleep(rng.uniform(0.05, 0.1))
-            for name in sorted(sim.voters.split(), key=lambda name: name != sim.leader):
+            for name in sorted((member.name for member in sim.config.members), key=lambda name: name != sim.leader):
                 reply = await db.call({"op": "purge", **which, "timeout": 60}, at=sim.address(name))
                 assert reply["folders"] == []
             stop.append(True)

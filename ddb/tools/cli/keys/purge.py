@@ -9,19 +9,23 @@ Invariant: the command succeeds only if each member has confirmed, with its id, 
 from __future__ import annotations
 
 import argparse
+import re
 from typing import Any, Final
 
 from ddb.client.generated.client import Client, connect
 from ddb.errors import DdbError, Forbidden
 from ddb.protocol.queue_keys import WITH_VALUE, parse
+from ddb.protocol.recipe_lines import ROOT
+from ddb.state.history import key_range
 from ddb.tools.admin.cluster_status import View, ask_all_of
 from ddb.tools.cli.arguments import TIMEOUT_S, Argument, command, non_empty, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, say, show
-from ddb.util.plural import plural
 
 ROUNDS_MAX: Final = 3
 BALANCER_TRIES: Final = 10
+NAMED_MAX: Final = 5
+OBJECTS: Final = f"{ROOT}object/"
 
 Reply = dict[str, Any]
 
@@ -47,12 +51,10 @@ def purge(client: Client, args: argparse.Namespace) -> int:
         raise UsageError("Specify either a KEY or --prefix.")
     which = {"key": args.key} if args.prefix is None else {"prefix": args.prefix}
     name = repr(args.key) if args.prefix is None else f"the keys under {args.prefix!r}"
-    request = {"op": "get" if args.prefix is None else "count", **which}
+    request = {"op": "scan", **key_range(which), "keys_only": True, "limit": NAMED_MAX}
     now = client.call(request, timeout_s=args.timeout if args.waits else TIMEOUT_S)
-    if count := now.get("found") or now.get("count"):
-        complain(
-            f"The current value of {plural(int(count), 'key')} stays. To erase that, overwrite or delete it first."
-        )
+    if staying := ", ".join(repr(item["key"]) for item in now["items"]) + " and more" * now["more"]:
+        complain(f"The current value of {staying} stays. If that is the secret, overwrite or delete it first.")
     complain(
         f"This drops the history of all keys up to the last change of {name}. `ddb undo` and watches can't go back "
         "before that any more, but other keys keep their versions."
@@ -61,7 +63,7 @@ def purge(client: Client, args: argparse.Namespace) -> int:
         say("Nothing was changed.")
         return ERROR
     replies, is_found = _purge_all(client, args, which)
-    if left := [*_other_files(replies), *_moved_item(client, args.key or "")]:
+    if left := [*_other_files(replies), *_moved_item(client, args.key or ""), *_stored_calls(client, args)]:
         raise DdbError(f"The purge is incomplete. {' '.join(left)}")
     names = sorted(name for name, _ in replies)
     if args.json or is_found:
@@ -85,6 +87,20 @@ def _moved_item(client: Client, key: str) -> list[str]:
     others = [item.within(folder) for folder in WITH_VALUE if folder != item.folder] if item else []
     found = [other for other in others if client.call({"op": "get", "key": other})["found"]]
     return [f"The item is still in its queue, as {other!r}. Use `ddb queue drop`, and purge again." for other in found]
+
+
+def _stored_calls(client: Client, args: argparse.Namespace) -> list[str]:
+    """A replicated object keeps its calls in keys, so they show its earlier states."""
+    if one := re.match(f"{OBJECTS}[^/]+/", args.key or args.prefix):
+        prefix = one[0]
+    elif args.prefix and (OBJECTS.startswith(args.prefix) or args.prefix.startswith(OBJECTS)):
+        prefix = max(args.prefix, OBJECTS)
+    else:
+        return []
+    keys = (item.key for item in client.scan_all(prefix, keys_only=True))
+    logs = sorted({log[0] for key in keys if (log := re.match(f"{OBJECTS}[^/]+/log/", key))})
+    advice = "Stop that object's writers, call `obj.reset(obj.read())`, and purge again."
+    return [f"The calls in {log!r} may hold earlier values. {advice}" for log in logs]
 
 
 def _purge_all(client: Client, args: argparse.Namespace, which: Reply) -> tuple[list[tuple[str, Reply]], bool]:
