@@ -21,12 +21,12 @@ WRITE_BUTTONS = "#new, #editor .main, #editor [value=delete]"
 
 def filled(cluster):
     db = cluster.client(timeout_s=30)
+    db.call({"op": "user_add", "name": "app", "hash": hash_token("app"), "allow": {"app/": "rw"}})
     db.put("app/gone", 1)
     db.delete("app/gone")
     db.put(KEY, "old")
     db.put(KEY, VALUE)
     db.queue("mail").put(1)
-    db.call({"op": "user_add", "name": "app", "hash": hash_token("app"), "allow": {"app/": "rw"}})
     cluster.wait_equal()
     return db
 

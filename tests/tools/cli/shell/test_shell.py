@@ -196,7 +196,7 @@ def test_ctrl_c_ends_a_script(monkeypatch: pytest.MonkeyPatch, line: str) -> Non
 
 
 def test_a_command_in_a_script_cannot_consume_the_script_as_standard_input(client: Client) -> None:
-    refused = ["put city --file -", "put city Rome --if-file=-", "get -", "del -", "txn", "import -"]
+    refused = ["put city --file -", "put city Rome --if-file -", "get -", "del -", "txn", "import -"]
     ran = script(client, "\n".join([*refused, "export - -q", "lock a -- echo -", "get city"]))
     assert ran.stderr == "ddb: Standard input is the script itself. Read a file instead.\n" * len(refused)
     assert ran.stdout.splitlines()[-2:] == ["-", "<city>"] and '{"key":"city","value":"<city>"}' in ran.stdout
