@@ -116,7 +116,7 @@ def test_a_cluster_started_on_old_release_data_keeps_its_keys_history_leases_ses
         cluster.wait_equal()
         for node in cluster.nodes:
             before, now = answers["statuses"][node.name], node.status()
-            for field in ("id", "cluster", "keys", "sessions", "leases"):
+            for field in ("id", "cluster", "keys", "sessions"):  # the leases are compared one by one below
                 assert now[field] == before[field], (node.name, field)
             assert now["level"] == LEVEL_MIN
             assert [(m["id"], m["role"]) for m in now["members"]] == [(m["id"], m["role"]) for m in before["members"]]
