@@ -31,6 +31,7 @@ import subprocess
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
+from multiprocessing import forkserver
 from types import TracebackType
 
 from tests.support.harness import NodeServer, Server
@@ -72,6 +73,8 @@ class Namespace:
         self._addresses = addresses
 
     def __enter__(self) -> Firewall:
+        # If the fork server started in here, it would stay, and later tests could not reach the servers that it forks.
+        forkserver.ensure_running()
         try:
             self._outside = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
