@@ -225,7 +225,7 @@ def test_the_client_does_not_import_the_state_machine() -> None:
 
 
 def test_recipes_use_no_private_member_of_the_client() -> None:
-    own_parts = {"leases.py", "sessions.py", "transactions.py", "recipe_support.py"}
+    own_parts = {"leases.py", "sessions.py", "pipelines.py", "transactions.py", "recipe_support.py"}
     found = {path.name for path in PACKAGE.glob("client/aio/**/*.py") if re.search(r"db\._[a-z]", path.read_text())}
     assert found == own_parts
 

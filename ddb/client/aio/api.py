@@ -4,10 +4,11 @@ from ddb.client.aio.client import Client, connect
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.locks.barriers import Barrier, DoubleBarrier
 from ddb.client.aio.locks.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio.pipelines import Later, Pipeline
 from ddb.client.aio.queues.queues import Counter, Queue, Task
 from ddb.client.aio.replicated.replicated import Replicated
 from ddb.client.aio.sessions.sessions import Session
-from ddb.client.aio.transactions import Attempt, Attempts, Later, Pipeline
+from ddb.client.aio.transactions import Attempt, Attempts
 from ddb.client.aio.views.view import View
 from ddb.client.aio.watch import Watch
 from ddb.client.recipe_keys import Leader

@@ -18,9 +18,10 @@ from ddb.client.aio.core import Core
 from ddb.client.aio.locks.barriers import Barrier, DoubleBarrier
 from ddb.client.aio.locks.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
 from ddb.client.aio.locks.once import Once
+from ddb.client.aio.pipelines import Pipeline
 from ddb.client.aio.queues.queues import Counter, Queue
 from ddb.client.aio.replicated.replicated import Replicated
-from ddb.client.aio.transactions import Attempt, Attempts, Pipeline
+from ddb.client.aio.transactions import Attempt, Attempts
 from ddb.client.aio.views.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration

@@ -7,10 +7,11 @@ from ddb.client.generated.client import Client, connect
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.locks.barriers import Barrier, DoubleBarrier
 from ddb.client.generated.locks.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.generated.pipelines import Later, Pipeline
 from ddb.client.generated.queues.queues import Counter, Queue, Task
 from ddb.client.generated.replicated.replicated import Replicated
 from ddb.client.generated.sessions.sessions import Session
-from ddb.client.generated.transactions import Attempt, Attempts, Later, Pipeline
+from ddb.client.generated.transactions import Attempt, Attempts
 from ddb.client.generated.views.view import View
 from ddb.client.generated.watch import Watch
 from ddb.client.recipe_keys import Leader

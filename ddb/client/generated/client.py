@@ -21,9 +21,10 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.locks.barriers import Barrier, DoubleBarrier
 from ddb.client.generated.locks.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
 from ddb.client.generated.locks.once import Once
+from ddb.client.generated.pipelines import Pipeline
 from ddb.client.generated.queues.queues import Counter, Queue
 from ddb.client.generated.replicated.replicated import Replicated
-from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
+from ddb.client.generated.transactions import Attempt, Attempts
 from ddb.client.generated.views.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
