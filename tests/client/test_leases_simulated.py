@@ -1,6 +1,7 @@
 """How a client renews and ends its leases, and what it reports when it can't."""
 
 import asyncio
+import contextlib
 import logging
 from unittest import mock
 
@@ -80,8 +81,8 @@ async def test_a_keepalive_times_out_after_half_the_remaining_ttl_with_a_two_sec
 
 
 @simulated()
-async def test_a_reply_that_comes_too_late_does_not_revive_a_lease(sim):
-    lease = await sim.connect().lease(1)
+async def test_a_reply_that_comes_too_late_does_not_revive_a_lease_with_a_callback(sim):
+    lease = await sim.connect().lease(1, on_lost=print)
     await asyncio.sleep(0.8)
     sim.line().hold(0.4, "down")
     assert await lease.keepalive() == 0 and lease.lost and "lost" in repr(lease)
@@ -95,7 +96,77 @@ async def test_a_lost_lease_without_a_callback_warns_once_and_is_forgotten(sim, 
         sim.pause("main", 1.5)
         await asyncio.sleep(2)
         assert lease.lost and len(warnings(caplog)) == 1 and not background_tasks()
-    assert sim.ops == ["lease_grant"]
+    assert sim.ops == ["lease_grant", "lease_keepalive"]
+
+
+async def outage(sim, for_s):
+    sim.kill(sim.leader, restart_s=for_s)
+    await asyncio.sleep(for_s)
+
+
+@pytest.mark.parametrize("fail_fast", [False, True])
+@simulated()
+async def test_a_lease_that_outlasts_an_outage_is_still_renewed(sim, fail_fast):
+    async with sim.connect(fail_fast=fail_fast) as db:
+        async with db.lease(10) as lease:
+            await db.put(KEY, 1, lease=lease)
+            await outage(sim, 12)
+            assert "lost" in repr(lease)
+            await asyncio.sleep(40)
+            assert await db.get(KEY, None) == 1 and not lease.lost
+        assert not sim.leases
+
+
+@pytest.mark.parametrize("way", ["lost", "remaining_s", "on_lost"])
+@simulated()
+async def test_a_lease_expires_after_an_outage_if_the_program_has_seen_the_loss(sim, way):
+    async with sim.connect().lease(3, on_lost=(lambda: None) if way == "on_lost" else None) as lease:
+        await outage(sim, 4)
+        if way != "on_lost":
+            assert getattr(lease, way) == (way == "lost")
+        await asyncio.sleep(10)
+        assert not sim.leases and lease.lost
+
+
+@simulated()
+async def test_leaving_the_block_in_an_outage_ends_the_renewals(sim):
+    async with sim.connect() as db:
+        async with db.lease(3):
+            sim.kill(sim.leader, restart_s=20)
+            await asyncio.sleep(4)
+        sim.asked.clear()
+        await asyncio.sleep(30)
+        assert not sim.leases and "lease_keepalive" not in sim.ops
+
+
+@pytest.mark.parametrize("noticed_s", [0, 5])
+@pytest.mark.parametrize("is_frozen", [False, True])
+@simulated()
+async def test_the_block_of_a_lease_raises_if_the_lease_is_gone_unnoticed(sim, is_frozen, noticed_s):
+    with pytest.raises(errors.LockLost, match="expired or was revoked before the block finished"):
+        async with sim.connect().lease(1) as lease:
+            if is_frozen:
+                sim.pause("main", 3)
+            else:
+                await sim.end_lease(lease.id)
+            await asyncio.sleep(noticed_s + 0.01)
+
+
+@pytest.mark.parametrize("way", ["revoke", "close", "give_back", "by id", "keepalive", "client", "exception"])
+@simulated()
+async def test_the_block_of_a_lease_reports_no_end_that_the_program_knows_of(sim, way):
+    db = sim.connect()
+    with pytest.raises(KeyError) if way == "exception" else contextlib.nullcontext():
+        async with db.lease(1) as lease:
+            if way in ("keepalive", "exception"):
+                await sim.end_lease(lease.id)
+            if way == "exception":
+                raise KeyError
+            ends = {"by id": lambda: db.lease_revoke(lease.id), "client": db.close}
+            with pytest.raises(errors.BadRequest) if way == "keepalive" else contextlib.nullcontext():
+                await (ends.get(way) or getattr(lease, way))()
+            await asyncio.sleep(3)
+    assert not sim.leases
 
 
 @simulated()

@@ -190,3 +190,13 @@ def test_a_non_retryable_error_terminates_a_watch(server: FakeServer) -> None:
     server.answer = watch_stream({"event": "error", "error": "forbidden", "message": "Not any more."})
     with client_of(server) as db, pytest.raises(errors.Forbidden, match="Not any more"), db.watch("k") as watch:
         next(watch)
+
+
+def test_a_folder_is_not_taken_for_a_key_unless_it_is_named_as_one(do, client):
+    db = do.connect(client.servers)
+    for start in (lambda: db.watch("flags/"), lambda: db.on_change(print, "flags/")):
+        with pytest.raises(errors.BadRequest, match="pass `prefix='flags/'`"):
+            do(start())
+    watch = do(db.watch(key="flags/"))
+    client.update({"flags/dark": 1, "flags/": 2})
+    assert do(watch.wait(HANG_S)).value == 2

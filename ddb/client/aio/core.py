@@ -5,13 +5,14 @@ It adds sessions and watches to the operations and leases. Its `close` ends all 
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from ddb.client import exiting
+from ddb.client import exiting, guards
 from ddb.client.aio.cleanup import finish_undos, try_undo
 from ddb.client.aio.leases import LeaseOwner
 from ddb.client.aio.outages.outage_monitor import OutageMonitor
@@ -23,14 +24,15 @@ from ddb.client.generated import cleanup as blocking_cleanup
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import given
 from ddb.client.results import Event
-from ddb.client.runtime.aio import Background, opening
+from ddb.client.runtime import blocks
+from ddb.client.runtime.aio import Background, opening, this_task
 from ddb.client.runtime.owner import renewed_after_fork
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.servers import OF_REGISTRY, State
 from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import countdown, seconds
 from ddb.client.undo import GoesOn, Undo, pending
-from ddb.errors import BadRequest, DdbError
+from ddb.errors import BadRequest, DdbError, LockLost
 from ddb.util import real_time as time
 from ddb.util.clock import now
 
@@ -39,6 +41,21 @@ exiting.clean_up_with(blocking_cleanup)  # the cleanup at exit blocks, because t
 UNDO_PAUSE_S: Final = 0.5  # the client waits this long before it resends an undo that the cluster has not served
 # The client gives an undo up after this time. By then the cluster has expired the session that an undo depends on.
 UNDO_MAX_S: Final = 3600.0
+
+
+def _refuses_folder[F: Callable[..., Any]](method: F) -> F:
+    """Make `method` refuse a last positional argument that ends in a slash. It would be taken for a single key."""
+
+    @functools.wraps(method)
+    def checked(*arguments: Any, **keywords: Any) -> Any:
+        if isinstance(key := arguments[-1], str) and key.endswith("/"):
+            raise BadRequest(
+                f"{key!r} looks like a folder. To watch the keys in it, pass `prefix={key!r}`. To watch the one key "
+                f"of that name, pass `key={key!r}`."
+            )
+        return method(*arguments, **keywords)
+
+    return cast(F, checked)
 
 
 @explains_keywords
@@ -75,14 +92,7 @@ class Core(LeaseOwner):
         >>> (await db.call({"op": "put", "key": "city", "value": "Oslo"}))["version"]
         1
         """
-        self._warn_of_lost_callbacks()
-        if not self._exactly_once and current(self) is None:
-            return await self._connections.call(request, at, timeout_s, repeat)
-        begun: list[Request] = []
-        try:
-            return await self._send(request, begun, self._exactly_once, timeout_s, at, repeat)
-        finally:
-            end(begun)
+        return await self._call(request, self._exactly_once, timeout_s, at, repeat)
 
     async def call_once(self, request: Mapping[str, Any], *, timeout_s: float | None = None) -> dict[str, Any]:
         """Like `call`, but applies a write exactly once, even without `exactly_once`.
@@ -90,9 +100,30 @@ class Core(LeaseOwner):
         >>> (await db.call_once({"op": "incr", "key": "visits"}))["value"]
         1
         """
+        return await self._call(request, True, timeout_s)
+
+    async def _call(
+        self, request: Request, once: bool, timeout_s: float | None, at: str | None = None, repeat: bool = False
+    ) -> dict[str, Any]:
+        """Send `request`. Inside the block of a lock, a write carries its guard."""
+        if not (holds := blocks.holds_of(self)) or (sent := guards.guarded(request, holds)) is request:
+            return await self._call_as_given(request, once, timeout_s, at, repeat)
+        with blocks.writing(holds, this_task()):
+            reply = await self._call_as_given(sent, once, timeout_s, at, repeat)
+        outcome = guards.unguarded(sent, reply, is_repeated=repeat)
+        if isinstance(outcome, LockLost):
+            raise outcome
+        return outcome
+
+    async def _call_as_given(
+        self, request: Request, once: bool, timeout_s: float | None, at: str | None, repeat: bool
+    ) -> dict[str, Any]:
+        self._warn_of_lost_callbacks()
+        if not once and current(self) is None:
+            return await self._connections.call(request, at, timeout_s, repeat)
         begun: list[Request] = []
         try:
-            return await self._send(request, begun, True, timeout_s)
+            return await self._send(request, begun, once, timeout_s, at, repeat)
         finally:
             end(begun)
 
@@ -143,8 +174,19 @@ class Core(LeaseOwner):
         return self._pool
 
     async def _call_many(self, wanted: Sequence[Request], timeout_s: float | None) -> list[Outcome]:
-        """Send the requests of a pipeline. If its writes need sequence numbers, send as many at a time as the sessions
-        allow."""
+        """Send the requests of a pipeline. Inside the block of a lock, each write carries its guard."""
+        if not (holds := blocks.holds_of(self)):
+            return await self._call_all(wanted, timeout_s)
+        sent = [guards.guarded(request, holds) for request in wanted]
+        with blocks.writing(holds, this_task()):
+            outcomes = await self._call_all(sent, timeout_s)
+        return [
+            outcome if isinstance(outcome, DdbError) else guards.unguarded(request, outcome)
+            for request, outcome in zip(sent, outcomes, strict=True)
+        ]
+
+    async def _call_all(self, wanted: Sequence[Request], timeout_s: float | None) -> list[Outcome]:
+        """Send the requests together. If writes need sequence numbers, send as many at a time as the sessions allow."""
         self._warn_of_lost_callbacks()
         if not self._exactly_once and current(self) is None:
             return await self._connections.call_many(wanted, timeout_s)
@@ -189,6 +231,7 @@ class Core(LeaseOwner):
 
     # --------------------------------------------------------- changes
 
+    @_refuses_folder
     @opening
     async def watch(
         self,
@@ -224,6 +267,7 @@ class Core(LeaseOwner):
         self.enter(watch)
         return await watch.start(timeout_s)
 
+    @_refuses_folder
     @opening
     async def on_change(
         self,
@@ -249,7 +293,7 @@ class Core(LeaseOwner):
         True
         """
         self._has_lost_callbacks = False  # the program is registering its callbacks again, so it needs no warning
-        watch = await self.watch(key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
+        watch = await self.watch(key=key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
         self._callback_watches.add(watch)
         return watch._start_callbacks(callback, on_end)
 
@@ -326,6 +370,7 @@ class Core(LeaseOwner):
         0
         """
         callbacks = self._cluster.on_state
+        callback = blocks.without_guards()(callback)
         callbacks.append(callback)
         return lambda: callbacks.remove(callback) if callback in callbacks else None
 

@@ -5,6 +5,9 @@ A background task keeps each lease alive, even if the program has dropped the le
 The client regards a lease as lost before the cluster can end it. The client counts the time to live from just before it
 sent the last keep-alive, and the cluster from some time after that arrived.
 
+The cluster may still have such a lease, because leases don't age while it is down. So a program's own lease *recovers*
+if a later keep-alive succeeds, unless the program has seen the loss. It may then have registered again.
+
 The lease of a lock or a claim stands for its keys, which somebody may delete while the lease lives on. So each
 keep-alive also looks for those keys, in the same round trip, and the lease is lost if one of them is gone.
 """
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
@@ -38,7 +42,7 @@ from ddb.client.runtime.owner import Owner
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import brief_s, countdown
-from ddb.errors import BadRequest, DdbError
+from ddb.errors import BadRequest, DdbError, LockLost
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
@@ -75,7 +79,8 @@ class LeaseOwner(Operations):
         """Create a `Lease`. Keys attached to it are deleted unless it is renewed within `ttl_s` seconds.
 
         An `async with` block renews it in a background task and revokes it on exit. That task calls `on_lost` if the
-        cluster is unreachable for so long that the lease may have expired.
+        cluster is unreachable for so long that the lease may have expired. Unless your program has seen such a loss,
+        renewals continue after the outage, and the block raises `LockLost` on exit if the lease is really gone.
 
         >>> async with db.lease(10) as lease:
         ...     _ = await db.put("here", "I am", lease=lease)
@@ -94,7 +99,16 @@ class LeaseOwner(Operations):
             with contextlib.suppress(DdbError):
                 await self.lease_keepalive(lease, timeout_s=left_s())
                 asked_at = granted_at
-        return Lease(self, lease, ttl_s, asked_at, on_lost)
+        made = Lease(self, lease, ttl_s, asked_at, on_lost)
+        made._may_recover = on_lost is None
+        return made
+
+    async def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
+        """Revoke a lease by ID and delete its keys. Raises `BadRequest` if it doesn't exist. Code that relies on the
+        lease is not interrupted."""
+        for kept in list(self._kept):
+            kept._is_end_expected |= kept.id == lease
+        await self.call({"op": "lease_revoke", "lease": lease}, timeout_s=timeout_s)
 
     @property
     def _brief_s(self) -> float:
@@ -127,8 +141,8 @@ class LeaseOwner(Operations):
         if not is_wanted:
             await self._end_and_prefetch(lease)
             return
-        await lease.close()
-        lease.until_s = 0.0
+        await lease._close()
+        lease._lose()
         with self._state.lock:
             self._prefetched.add(lease.id, self._cluster.cluster_id, lease.ttl_s, asked_at)
 
@@ -190,35 +204,70 @@ class Lease:
         self._had_no_keys = False  # whether its revocation has shown that somebody else had removed its keys
         self._is_brief = is_brief
         self._has_stopped_renewing = False
+        self._may_recover = False
+        self._is_loss_seen = False  # whether the program has learnt that the lease is lost
+        self._is_end_expected = False  # whether the program itself has closed or revoked it
+        self._is_gone = False  # whether the cluster has said that it has no such lease
         self._state = Monitor()
 
     @property
     def lost(self) -> bool:
-        """Whether the lease may have expired. Once true, it stays true."""
+        """Whether the lease may have expired. Once you have seen it true, it stays true."""
+        if self._is_lost:
+            self._see_loss()
+        return self._is_loss_seen
+
+    @property
+    def _is_lost(self) -> bool:
         # A forked child can't know whether the parent still renews it.
-        if now() >= self.until_s or self._owner.is_inherited:
+        if now() >= self.until_s or self._owner.is_inherited or self._is_loss_seen:
             self.until_s = 0.0
         return not self.until_s
 
     @property
+    def _is_lost_for_good(self) -> bool:
+        return not self._may_recover and self._is_lost
+
+    @property
+    def _hides_loss(self) -> bool:
+        """Whether a loss would be news to the program."""
+        return not (self._is_loss_seen or self._is_end_expected or self._owner.is_inherited or self._db._closing)
+
+    def _lose(self) -> None:
+        self._may_recover = False
+        self.until_s = 0.0
+
+    def _see_loss(self) -> None:
+        self._is_loss_seen = True
+        self._lose()
+
+    @property
     def remaining_s(self) -> float:
         """The guaranteed remaining lifetime, in seconds."""
-        return 0.0 if self._owner.is_inherited else max(self.until_s - now(), 0.0)
+        return 0.0 if self.lost else max(self.until_s - now(), 0.0)
 
     async def keepalive(self, *, timeout_s: float | None = None) -> float:
         """Renew the lease once and return the new `remaining_s`. Raises `BadRequest` if it no longer exists."""
+        try:
+            await self._keepalive(timeout_s)
+        except BadRequest:
+            self._is_loss_seen |= self._is_gone
+            raise
+        return self.remaining_s
+
+    async def _keepalive(self, timeout_s: float | None) -> None:
         sent_at = now()
         try:
             await self._send_keepalive(timeout_s)
         except DdbError as error:
-            if "lease" in error.fields:  # there is no such lease any more
-                self.until_s = 0.0
+            self._is_gone |= "lease" in error.fields
+            if self._is_gone or (self._is_lost and not may_pass(error)):
+                self._lose()
             self._due_at = now() + self.ttl_s / TRIES_PER_TTL
             raise
-        if not self.lost:
+        if not self._is_lost_for_good:
             self.until_s = sent_at + self.ttl_s
             self._due_at = sent_at + self.ttl_s / KEEPALIVES_PER_TTL
-        return self.remaining_s
 
     async def _send_keepalive(self, timeout_s: float | None) -> None:
         """Send a keep-alive, and mark the lease as lost if a key that it stands for is gone."""
@@ -234,7 +283,7 @@ class Lease:
                 raise outcome
             found |= {item["key"]: item["created"] for item in outcome.get("items", ())}
         if found != keys and keys is self._stands_for:
-            self.until_s = 0.0
+            self._lose()
 
     async def keys(self) -> list[str]:
         """Return the keys attached to the lease. Raises `BadRequest` if it no longer exists.
@@ -252,7 +301,7 @@ class Lease:
         interrupted. If this fails in an outage, the client keeps trying in the background."""
         try:
             # Don't wait for the task of a lost lease. It ends by itself, and it may be the caller, in `on_lost`.
-            if not self.lost:
+            if not self._is_lost_for_good:
                 await self.close()
             await self._db.lease_revoke(self.id, timeout_s=timeout_s)
         except DdbError as error:
@@ -261,7 +310,7 @@ class Lease:
             if not (isinstance(error, BadRequest) and "lease" in error.fields):
                 raise
         finally:
-            self.until_s = 0.0
+            self._see_loss()
 
     def keep(self) -> Lease:
         """Keep the lease alive until `close`, `revoke` or the end of an `async with` block. Calling it again after that
@@ -286,11 +335,16 @@ class Lease:
 
     async def close(self) -> None:
         """Stop renewing the lease and let it expire. Safe to call more than once."""
+        self._is_end_expected |= not self._stands_for  # a lock's `release` must still report the loss
+        await self._close()
+
+    async def _close(self) -> None:
         self._detach()
         await stop_all(self._background)
 
     async def give_back(self, timeout_s: float | None = None) -> None:
         """Like `revoke`, but never raises. In an outage, the client keeps trying until it is closed."""
+        self._is_end_expected = True
         await self._give_back(timeout_s).wait()
 
     @property
@@ -328,7 +382,7 @@ class Lease:
     def _stop_renewing(self) -> None:
         """Stop the keep-alives, so that the lease expires even if it can't be revoked."""
         self._has_stopped_renewing = True
-        if self._background is not None and not self.lost:
+        if self._background is not None and not self._is_lost_for_good:
             self._background.end()
 
     async def __aenter__(self) -> Lease:
@@ -338,16 +392,20 @@ class Lease:
 
     @interrupt_safe_exit
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        await self.give_back()
+        await self._give_back().wait()
+        if self._is_gone and self._hides_loss and kind is None:
+            raise LockLost(
+                f"Lease {self.id} expired or was revoked before the block finished, and its keys were deleted."
+            )
 
     def __repr__(self) -> str:
-        state = "lost" if self.lost else f"{self.remaining_s:.1f} s"
+        state = "lost" if self._is_lost else f"{self.until_s - now():.1f} s"
         return f"<Lease {self.id} {state}>"
 
     def _holding(self) -> object:
         """Return the task that renews the lease, or None if there is none or the lease has ended.
         `interrupt_safe_exit` uses this to tell whether the block's exit still has to run."""
-        return self._background if self.until_s else None
+        return self._background if self.until_s or self._may_recover else None
 
     async def _keep(self, background: Background) -> None:
         """Keep the lease alive until it is lost, or the task is ended."""
@@ -369,19 +427,20 @@ class Lease:
         with self._state.lock:
             if self._background is not background:
                 return None  # `keep` was interrupted before it recorded this task, so nobody could stop it later
-        if not self.lost and now() >= self._due_at:
-            left_s = self.remaining_s
+        if not self._is_lost_for_good and now() >= self._due_at:
+            left_s = 2 * self._db._brief_s if self._is_lost else max(self.until_s - now(), 0.0)
             try:
                 # With each retry, a call waits longer for a silent node. So give this call only half of the lease's
                 # remaining time, and a second call can start again with short waits.
-                await self.keepalive(timeout_s=min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
+                await self._keepalive(min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
             except DdbError as error:
                 _log.debug("could not renew lease %d: %s", self.id, error)
         await background.sleep(0)  # this raises if the task was stopped during the keep-alive
-        if not self.lost:
-            return max(min(self._due_at, self.until_s) - now(), 0.0)
+        if not self._is_lost_for_good:
+            return max(min(self._due_at, self.until_s or math.inf) - now(), 0.0)
         self._detach()
         if self._on_lost is not None:
+            self._is_loss_seen |= not self._stands_for  # a lock's callback is the program's only if that has passed one
             await run_callback("on_lost", self._on_lost)
         else:
             _log.warning("lease %d may have expired, along with its keys", self.id)
@@ -412,7 +471,7 @@ async def end_all(
     if not own or db._cluster.closed:  # the client's `close` has already revoked them
         return []
     # Don't stop the task of a lost lease. It ends by itself, and its `on_lost` may be waiting for this call.
-    kept = [lease for lease in own if not lease.lost]
+    kept = [lease for lease in own if not lease._is_lost_for_good]
     for lease in kept:
         lease._stop_renewing()
     last = [request for lease in own for request in lease._before_revocation()]
@@ -426,10 +485,11 @@ async def end_all(
         outcomes = [error] * len(requests)
     for lease, outcome in zip(own, outcomes[-len(own) :], strict=True):
         if isinstance(outcome, DdbError):  # unless the error is definite, an earlier attempt may have revoked it
-            lease._had_no_keys = "lease" in outcome.fields and outcome.definite and not lease.lost
+            lease._is_gone |= "lease" in outcome.fields and outcome.definite
+            lease._had_no_keys = lease._is_gone and not lease._is_lost
         else:
             lease._had_no_keys = outcome.get("deleted") == 0
-        lease.until_s = 0.0
+        lease._lose()
         is_retried = may_pass(outcome) and not is_last
         if is_retried:
             lease._release_later(lease._before_revocation())
@@ -441,5 +501,5 @@ async def end_all(
                 outcome,
             )
     for lease in () if is_last else kept:
-        await lease.close()
+        await lease._close()
     return outcomes[: len(extra)]

@@ -465,11 +465,6 @@ class Operations(Dictionary):
         request = {"op": "lease_keepalive", "lease": lease}
         return self._ask(request, lambda reply: float(reply["ttl"]), timeout_s)
 
-    def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Revoke a lease by ID and delete its keys. Raises `BadRequest` if it doesn't exist. Code that relies on the
-        lease is not interrupted."""
-        self.call({"op": "lease_revoke", "lease": lease}, timeout_s=timeout_s)
-
     # ---------------------------------------------------------- cluster
 
     def ping(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:

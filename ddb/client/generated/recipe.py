@@ -29,6 +29,7 @@ from ddb.client.runtime.threads import (
     Monitor,
     sleep,
 )
+from ddb.client.runtime.blocks import without_guards
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
@@ -103,7 +104,7 @@ class Recipe:
         """Put `key`, attached to `lease`. The key must not exist yet, or with `exists`, it must. Only this program
         writes the key, so the put is safe to retry. Raises LockLost if the lease has ended."""
         request = requests.put(key, value, {"exists": exists}, lease)
-        with putting(key):
+        with putting(key), without_guards():
             return self._support.ask(request, results.put_result, self._db.timeout_s, repeat=True)
 
     def _with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[Lease], bool]) -> bool:
@@ -136,7 +137,9 @@ class Recipe:
         """Get a lease for `_with_lease`: a prefetched one if possible."""
         prefetched = self._support.take_prefetched(ttl_s) if self._prefetches else None
         if prefetched is None:
-            return self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
+            lease = self._db.lease(ttl_s, timeout_s=self._db.timeout_s)
+            lease._may_recover = False
+            return lease
         return Lease(self._db, prefetched.id, prefetched.ttl_s, prefetched.asked_at, None, is_brief=True)
 
     def _until(

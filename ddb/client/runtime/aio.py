@@ -16,6 +16,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any
 
+from ddb.client.runtime.blocks import without_guards
 from ddb.client.runtime.owner import Owner
 from ddb.errors import BadRequest
 
@@ -142,7 +143,8 @@ class Background:
         thread can have (threads.py)."""
         self._loop = asyncio.get_running_loop()
         self._owner = Owner()
-        self._task = self._loop.create_task(work(self), name=name)
+        with without_guards():
+            self._task = self._loop.create_task(work(self), name=name)
 
     @property
     def gone(self) -> bool:

@@ -71,6 +71,11 @@ class Deadline:
         return min(max(self._end_at - now(), 0.0), SECONDS_MAX)
 
     @property
+    def is_endless(self) -> bool:
+        """Whether it never passes by itself."""
+        return self._end_at == math.inf
+
+    @property
     def is_withdrawn(self) -> bool:
         """Whether the caller no longer wants what it has waited for, even if that is free now."""
         return False

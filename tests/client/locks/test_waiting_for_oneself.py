@@ -1,4 +1,4 @@
-"""A task or thread that waits for what it holds itself gets one warning, and keeps waiting."""
+"""A task or thread that waits for what it holds itself gets an error, or a warning if that wait can end."""
 
 import asyncio
 import threading
@@ -22,9 +22,13 @@ def warnings(caplog):
     [("lock", "lock"), ("election", "election"), ("read_lock", "write_lock"), ("write_lock", "read_lock")],
 )
 @simulated()
-async def test_a_nested_lock_warns_once_even_through_another_client(sim, caplog, outer, inner):
+async def test_a_nested_lock_raises_even_through_another_client_unless_its_wait_is_limited(sim, caplog, outer, inner):
     async with getattr(sim.connect(), outer)(NAME):
         assert not await getattr(sim.connect(), inner)(NAME).acquire(POLL_S + 1)
+        with pytest.raises(aio.BadRequest, match="not reentrant"):
+            async with getattr(sim.connect(), inner)(NAME):
+                pass
+        assert len(await getattr(sim.connect(), inner)(NAME).contenders()) == 1
     assert len(warnings(caplog)) == 1
 
 
@@ -54,22 +58,22 @@ async def test_a_semaphore_warns_only_if_the_waiter_already_holds_every_permit(s
 
 
 @simulated()
-async def test_waiting_at_ones_own_barrier_warns(sim, caplog):
+async def test_waiting_at_ones_own_barrier_warns_or_raises(sim, caplog):
     async with sim.connect().barrier(NAME) as barrier:
         assert not await barrier.wait(POLL_S + 1)
+        with pytest.raises(aio.BadRequest, match="not reentrant"):
+            await barrier.wait()
     assert len(warnings(caplog)) == 1
 
 
 @simulated()
-async def test_a_job_that_waits_for_its_own_end_warns(sim, caplog):
+async def test_a_job_cannot_wait_for_its_own_end(sim):
     async def job():
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(1):
-                await db.once(NAME, job, every_s=3600, retry=True)
+        with pytest.raises(aio.BadRequest, match="not reentrant"):
+            await db.once(NAME, job, every_s=3600, retry=True)
 
     db = sim.connect()
     assert await db.once(NAME, job, every_s=3600)
-    assert len(warnings(caplog)) == 1
 
 
 @simulated()

@@ -5,6 +5,7 @@ Invariants:
 - `release` ends the caller's own hold. If the caller has none, it ends another task's, unless that task is still inside
   its `async with` block.
 - A task whose hold another has released can find that out (`Holdable._deprived`).
+- A release does not overtake a write that carries the hold's guard (guards.py).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import logging
 import weakref
 from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from ddb.client import requests
 from ddb.client.aio.core import Core
@@ -24,10 +25,13 @@ from ddb.client.runtime.aio import (
     Background,
     has_ended,
     share_thread,
+    sleep,
     this_task,
 )
+from ddb.client.runtime.blocks import Block, without_guards
 from ddb.client.runtime.owner import Owner
-from ddb.errors import BadRequest
+from ddb.client.transport.timeouts import POLL_S, countdown
+from ddb.errors import BadRequest, LockLost
 
 _log = logging.getLogger("ddb.client")
 # The holds of all objects and clients in this process, by prefix and token.
@@ -46,12 +50,24 @@ class Hold:
     owner: Owner = field(default_factory=Owner)
     # The tasks that it has kept out, and whether each has since seen that `held` is true, and may take it for its own.
     is_misled: weakref.WeakKeyDictionary[object, bool] = field(default_factory=weakref.WeakKeyDictionary)
+    blocks: list[Block] = field(default_factory=list)  # the open blocks of the object that has acquired it
+    writers: list[object] = field(default_factory=list)  # the tasks that have a write with its guard in flight
 
     @property
     def lost(self) -> bool:
         """Whether another program may hold the lock now, because the lease is lost or this process is a forked
         child."""
-        return self.owner.is_inherited or (self.lease is not None and self.lease.lost)
+        return self.owner.is_inherited or (self.lease is not None and self.lease._is_lost)
+
+    def lose(self) -> None:
+        """Note that the program is being told of the loss."""
+        if self.lease is not None:
+            self.lease._see_loss()
+
+    @property
+    def is_in_block(self) -> bool:
+        """Whether its holder is inside an `async with` block, so that no other task can release it."""
+        return any(block.holder is self.holder for block in self.blocks)
 
     @property
     def is_kept(self) -> bool:
@@ -66,10 +82,12 @@ def _is_true_of(holder: object, facts: weakref.WeakKeyDictionary[object, bool]) 
 class Holdable(Recipe):
     """The base of locks and barriers. Several tasks may share one such object, and each gets a `Hold` of its own."""
 
+    _guards_writes: ClassVar[bool] = False  # whether the writes inside its blocks carry its guard
+
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
         self._holds: tuple[Hold, ...] = ()
-        self._blocks: list[object] = []  # the tasks that are inside an `async with` block of this object
+        self._blocks: list[Block] = []  # its open `async with` blocks
         # Maps a task that is running `on_lost` to the task that lost its hold. If the callback acquires the lock again,
         # it does so on that task's behalf.
         self._acts_for: dict[object, object] = {}
@@ -126,18 +144,24 @@ class Holdable(Recipe):
         hold = self._hold_of(holder)
         if hold is not None:
             if hold.lease is None or not hold.lost:
-                raise BadRequest(
-                    f"You hold {self.name!r} already, and it is not reentrant. Release it before acquiring it again."
-                )
+                raise self._not_reentrant()
             await hold.lease._abandon()  # the old key may still exist in the cluster, and would block the new one
         return hold
 
-    def _warn_if_own(self, tokens: Iterable[int], limit: int = 1) -> bool:
-        """Log a warning if the current task has `limit` of the holds with these `tokens`, for which it will wait.
-        Returns whether it has. That is no error, because another task may release them."""
+    def _not_reentrant(self) -> BadRequest:
+        return BadRequest(
+            f"You hold {self.name!r} already, and it is not reentrant. Release it before acquiring it again."
+        )
+
+    def _check_deadlock(self, tokens: Iterable[int], is_endless: bool, limit: int = 1) -> bool:
+        """Check whether the current task has `limit` of the holds with these `tokens`, for which it will wait. Raises
+        BadRequest if that wait could never end. Otherwise it only logs a warning, and returns whether it has."""
         holder = self._holder()
         holds = filter(None, (_all_holds.get((self.prefix, token)) for token in tokens))
-        if sum(hold.holder is holder and hold.is_kept for hold in holds) < limit:
+        own = [hold for hold in holds if hold.holder is holder and hold.is_kept]
+        if is_endless and sum(hold.is_in_block for hold in own) >= limit:
+            raise self._not_reentrant()
+        if len(own) < limit:
             return False
         _log.warning(
             "Possible deadlock: this thread or task is waiting for %r, which it already holds. Locks and other "
@@ -154,6 +178,7 @@ class Holdable(Recipe):
                 return False
             if hold.lease is not None:
                 hold.lease._stands_for = {hold.key: hold.token}
+            hold.blocks = self._blocks
             _all_holds[self.prefix, hold.token] = hold
             self._start_afresh(hold.holder)
             self._holds = (*(other for other in self._holds if other is not lost), hold)
@@ -163,7 +188,7 @@ class Holdable(Recipe):
         """Return the hold that a `release` by `holder` should end: its own, or else one that it takes over from another
         task. Raises BadRequest if all holds belong to tasks that are still inside their `async with` blocks."""
         with self._state.lock:
-            free = [hold for hold in self._holds if hold.holder not in self._blocks or has_ended(hold.holder)]
+            free = [hold for hold in self._holds if not hold.is_in_block or has_ended(hold.holder)]
             hold = self._hold_of(holder) or self._take_over(holder, free)
             if hold is None and self._holds:
                 raise BadRequest(
@@ -193,8 +218,12 @@ class Holdable(Recipe):
 
     def _begin_block(self) -> None:
         """Record that the current task has entered an `async with` block, so that no other task releases its hold."""
+        holder = self._holder()
+        block = Block(holder, f"{self.kind} {self.name!r}", lambda: self._hold_of(holder))
         with self._state.lock:
-            self._blocks.append(self._holder())
+            self._blocks.append(block)
+        if self._guards_writes:
+            block.guard(self._db)
 
     def _end_block(self) -> Hold | None:
         """Record that an `async with` block ends, and return the hold to release, if any. The program may have released
@@ -202,47 +231,63 @@ class Holdable(Recipe):
         the block's."""
         holder = self._holder()
         with self._state.lock:
-            if holder not in self._blocks and self._hold_of(holder) is None and self._blocks:
-                holder = self._blocks[0]  # the block began in another task
-            if holder in self._blocks:
-                self._blocks.remove(holder)
+            block = next((block for block in self._blocks if block.holder is holder), None)
+            if block is None and self._hold_of(holder) is None and self._blocks:
+                block = self._blocks[0]  # it began in another task
+            if block is not None:
+                holder = block.holder
+                block.end()
+                self._blocks.remove(block)
             return self._hold_of(holder) or self._take_over(
                 holder, [hold for hold in self._holds if has_ended(hold.holder)]
             )
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Release the lock or barrier. If that fails, the client finishes it in the background. Raises `BadRequest` if
-        another task holds it in an `async with` block.
-        """
+        """Release it. If that fails, the client finishes it in the background. Raises `BadRequest` if another task
+        holds it in an `async with` block."""
         return self._release(self._holder())
 
-    async def _release(self, holder: object) -> None:
+    async def _release(self, holder: object, must_be_held: bool = False) -> None:
+        """End a hold. With `must_be_held`, raise LockLost if it was lost, and the program has not seen that."""
         lease = None
+        was_lost = False
         try:
             # One atomic step. Otherwise `on_lost` could acquire the lock again in between, and nobody would release it.
             with self._state.lock:
                 hold = self._releasable(holder)
                 self._start_afresh(holder)
                 if hold is not None and (lease := hold.lease) is not None:
+                    was_lost = lease._is_lost
                     lease._stop_renewing()
                     self._forget(hold)
-            if lease is not None:
+            if hold is not None and lease is not None:
+                left_s = countdown(self._db.timeout_s)
+                while not was_lost and any(task is not this_task() for task in hold.writers) and left_s():
+                    await sleep(POLL_S)
                 await self._end(lease)
         except INTERRUPTS:
             if lease is not None:
                 lease._give_back()
             raise
+        if must_be_held and lease is not None and (was_lost or lease._had_no_keys) and lease._hides_loss:
+            raise self._lost_before("it was released")
         if hold is not None and lease is None:
             try:
                 if not hold.owner.is_inherited:
                     self._support.begin_risk(hold)
-                    await self._db.delete(hold.key, repeat=True)
+                    with without_guards():
+                        await self._db.delete(hold.key, repeat=True)
             except BaseException:
                 self._drop(hold.key)
                 raise
             finally:
                 self._support.end_risk(hold)
                 self._forget(hold)
+
+    def _lost_before(self, moment: str) -> LockLost:
+        return LockLost(
+            f"The {self.kind} {self.name!r} was lost before {moment}; another holder may have run concurrently."
+        )
 
     def _drop(self, key: str) -> Background:
         """Delete `key` in the background, and keep trying. It has no lease, so it would otherwise stay for ever."""

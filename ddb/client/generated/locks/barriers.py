@@ -83,7 +83,7 @@ class Barrier(Holdable):
             line, rev = self._line()
             if not line or not deadline.wait_s:
                 return not line
-            has_warned = has_warned or self._warn_if_own(item.created for item in line)
+            has_warned = has_warned or self._check_deadlock((item.created for item in line), deadline.is_endless)
             self._until_left([item.key for item in line], rev, deadline)
 
     def clear(self) -> None:

@@ -28,6 +28,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import logging
+import sys
 from collections.abc import Iterator, Callable, Iterable
 from typing import Any, ClassVar, Final, Self
 
@@ -150,7 +151,8 @@ class Semaphore(Holdable):
             if not deadline.wait_s or lost not in (None, *self._holds):
                 return None
             # A read lock of its own counts too: it blocks the writer behind which this reader waits.
-            has_warned = has_warned or self._warn_if_own((item.created for item in line), self.limit)
+            tokens = (item.created for item in line)
+            has_warned = has_warned or self._check_deadlock(tokens, deadline.is_endless, self.limit)
             awaited = before[-1:] if self.limit == 1 else before
             has_moved = self._until_left(awaited, rev, deadline, self.limit - 1, lease)
             stale = self._read_keys_stale(max(key, *before), rev) if has_moved else None
@@ -203,6 +205,14 @@ class Semaphore(Holdable):
         """Whether the contender with `key` conflicts with this one. Only two read locks don't conflict."""
         return True
 
+    def release(self) -> None:
+        """Release the lock. If that fails, the client finishes it in the background.
+
+        Raises `LockLost` if the lock was lost, unless your program has already seen that or is handling an exception.
+        Raises `BadRequest` if another thread holds it in a `with` block.
+        """
+        return self._release(self._holder(), must_be_held=sys.exception() is None)
+
     def cancel(self) -> None:
         """Cancel all pending `acquire` calls on this object, making them return False."""
         for deadline, watch in list(self._waiting.items()):
@@ -225,13 +235,17 @@ class Semaphore(Holdable):
         hold = self._current_hold()
         if hold is not None and hold.is_misled and (holder := self._holder()) in hold.is_misled:
             hold.is_misled[holder] = True
-        return hold is not None and not hold.lost
+        return hold is not None and not self.lost
 
     @property
     def lost(self) -> bool:
         """Whether this object acquired the lock but may no longer hold it."""
         hold = self._current_hold()
-        return self._is_released_by_mistake(self._holder()) if hold is None else hold.lost
+        if hold is None:
+            return self._is_released_by_mistake(self._holder())
+        if is_lost := hold.lost:
+            hold.lose()
+        return is_lost
 
     @property
     def lease(self) -> Lease:
@@ -247,8 +261,8 @@ class Semaphore(Holdable):
 
     @property
     def guard(self) -> Condition:
-        """A condition for `if_` that allows a write only while you hold the lock. Raises `BadRequest` after a
-        release."""
+        """A condition for `if_` that allows a write only while you hold the lock. Writes inside the block of a lock or
+        an election need none. Raises `BadRequest` after a release."""
         return {"key": self.key, "exists": True}
 
     def check(self) -> None:
@@ -283,16 +297,14 @@ class Semaphore(Holdable):
         lost = hold.lost
         self._release(hold.holder)
         if (lost or (hold.lease and hold.lease._had_no_keys)) and kind is None:
-            raise LockLost(
-                f"The {self.kind} {self.name!r} was lost before the block finished; another holder may have run "
-                "concurrently."
-            )
+            raise self._lost_before("the block finished")
 
     def _lost(self, lease: Lease) -> None:
         """Call the program's `on_lost` if the lock was held with `lease`. A waiter that loses its lease just gets a
         new one. The callback may acquire the lock again, on behalf of the thread that lost it."""
         hold = next((hold for hold in self._holds if hold.lease is lease), None)
-        if hold is not None:
+        if hold is not None and self._on_lost is not None:
+            hold.lose()
             self._call_on_lost(hold.holder)
 
     def _call_on_lost(self, holder: object) -> None:
@@ -308,8 +320,8 @@ class Semaphore(Holdable):
             Background(lambda _: self._call_on_lost(holder), "ddb on_lost", cleans_up=True)
 
     def __repr__(self) -> str:
-        hold = self._current_hold()  # not `held`, which records that the caller has asked
-        state = "lost" if self.lost else "not held" if hold is None else hold.token
+        hold = self._current_hold()  # `held` and `lost` would record that the caller has asked
+        state = ("lost" if self.lost else "not held") if hold is None else "lost" if hold.lost else hold.token
         return f"<{type(self).__name__} {self.name!r} {state}>"
 
 
@@ -318,6 +330,7 @@ class Lock(Semaphore):
     """A fair, exclusive lock, returned by `Client.lock`."""
 
     kind = "lock"
+    _guards_writes = True
     _stores_limit = False
 
 
@@ -381,8 +394,13 @@ class Election(Lock):
         ...     election.leader().value
         'Ada, for the people'
         """
-        if not self._put_own(self.key, value, self.lease, exists=True):
-            raise LockLost("This candidate is no longer the leader. Call `campaign` again.")
+        hold = self._required_hold
+        try:
+            if not self._put_own(hold.key, value, self.lease, exists=True):
+                raise LockLost("This candidate is no longer the leader. Call `campaign` again.")
+        except LockLost:
+            hold.lose()
+            raise
         self.value = value
 
     def resign(self) -> None:

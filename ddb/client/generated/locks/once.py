@@ -138,13 +138,13 @@ class Once(Recipe):
                 return False  # the run of an earlier period is still under way
             if state.token is not None:
                 # The holder is about to start the job, or has just ended it. Or this caller waits for the end of a run.
-                has_warned = has_warned or self.lock._warn_if_own([state.token])
+                has_warned = has_warned or self.lock._check_deadlock([state.token], is_endless=True)
                 self._until(lambda event: event.key != self.prefix + ASKED, state.rev, Deadline(None))
             elif self.lock.acquire(wait_s=0):
                 try:
                     return self._run_with_lock(work)
                 finally:
-                    self.lock.release()
+                    self.lock._release(self.lock._holder())
 
     def _is_due(self, record: Record | None) -> bool:
         return self._force or periods.is_due(record, self._every_s, self._asked_at)
@@ -225,12 +225,15 @@ class Once(Recipe):
         try:
             self._check_lock("before the job began")
             try:
+                self.lock._begin_block()
                 with ending.noting_signals():
                     work()
             except SystemExit as error:
                 if ending.owner.is_inherited or ending.result_of(error) != "ok":
                     raise
                 success = error
+            finally:
+                self.lock._end_block()
             self._check_lock("while the job ran; another process may also have run the job")
             run["result"] = "ok"
         except BaseException as error:

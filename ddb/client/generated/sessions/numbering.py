@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from ddb.client.guards import Guarded
 from ddb.client.runtime.threads import Monitor
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
@@ -211,4 +212,7 @@ def is_write(request: Request) -> bool:
 
 def _may_reply_much(write: Request) -> bool:
     """Whether the reply to a write may contain stored values, so that it may be large."""
+    if isinstance(write, Guarded):
+        # If the lock is lost, a refusal may evict earlier replies. At worst, a retry then reports an unknown outcome.
+        return not write.is_brief
     return write.get("op") in ("txn", "queue_take", "queue_get") or "if" in write

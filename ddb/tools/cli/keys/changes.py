@@ -79,7 +79,7 @@ def watch(client: Client, args: argparse.Namespace) -> int:
     sheet = sheet_for(args, ("rev", "event", "key", "value", "version"), "value")
     shown, failed = 0, False
     prefix = None if args.key is not None else args.prefix or ""
-    with client.watch(args.key, prefix=prefix, from_rev=args.from_) as events:
+    with client.watch(key=args.key, prefix=prefix, from_rev=args.from_) as events:
         for event in events:
             message = _message(event)
             if program:

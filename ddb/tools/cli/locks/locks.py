@@ -20,7 +20,7 @@ from typing import Any, Final
 from ddb.client.generated.client import Client
 from ddb.client.generated.locks.locks import Election, Lock
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest, DdbError
+from ddb.errors import BadRequest, DdbError, LockLost
 from ddb.protocol.commands import TTL_MS_MAX
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Action, Argument, command, options_of, positive, utf8
@@ -130,7 +130,8 @@ def _hold(lock: Lock, args: argparse.Namespace) -> int:
             code = job.run(args.command, lock) if args.command else _wait(lock, args)
             lost, lease = lock.lost, lock.lease
         finally:
-            lock.release()
+            with contextlib.suppress(LockLost):  # reported below
+                lock.release()
     if lost or lease._had_no_keys:
         end = ", so the command was killed" if code == job.KILLED else ""
         complain(f"{lock.name!r} may have been lost{end}.")

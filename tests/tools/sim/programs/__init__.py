@@ -10,10 +10,11 @@ docs/client.md and docs/recipes.md promise. Read in this order:
 - program.py     a program: it repeats a step, is cancelled, closes its client, and holds each call to its timeout
 - keys.py        workloads of writes, pipelines, transactions, watches and replicated objects
 - recipes.py     workloads of locks, semaphores, elections, barriers and queues
-- expiry.py      the workload of keys that expire; it and the next five run with `--workload`
+- expiry.py      the workload of keys that expire; it and the next six run with `--workload`
 - views.py       the workload of views
 - jobs.py        the workload of jobs that run once in each period
 - twins.py       the workload of clients with and without `fail_fast`, on links whose delay changes
+- frozen.py      the workload of lock holders that are frozen, and pass no guard
 - queues/        the workload of queues whose work fails
 - mixed/         the workload of several features at once, beside an operator
 - fixed_bugs.py  bugs that the client once had, and a seed that finds each

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tests.mutants.planting import Mutant, mutant
-from tests.tools.sim.programs import expiry, jobs, keys, overdue, program, recipes, twins, views
+from tests.tools.sim.programs import expiry, frozen, jobs, keys, overdue, program, recipes, twins, views
 from tests.tools.sim.programs.mixed import planted as mixed
 from tests.tools.sim.programs.queues import planted as queues
 from tests.tools.sim.programs.queues import workers
@@ -172,6 +172,7 @@ FIXED_BUGS |= {
         "workers": workers,
         "mixed": mixed,
         "twins": twins,
+        "frozen": frozen,
     }.items()
     for bug, invariant, seed in module.PLANTED
 }

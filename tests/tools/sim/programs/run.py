@@ -14,7 +14,7 @@ from typing import Any
 from ddb.config import Timing
 from ddb.tools.sim.invariants import Violation
 from tests.support.simulated import SimulatedPrograms
-from tests.tools.sim.programs import expiry, jobs, keys, overdue, recipes, twins, views
+from tests.tools.sim.programs import expiry, frozen, jobs, keys, overdue, recipes, twins, views
 from tests.tools.sim.programs.faults import Faults, Scenario, set_fsync
 from tests.tools.sim.programs.mixed.workload import Mixed
 from tests.tools.sim.programs.program import Program
@@ -44,6 +44,7 @@ BY_NAME = {
     "workers": Workers,
     "mixed": Mixed,
     "twins": twins.Twins,
+    "frozen": frozen.Frozen,
 }
 """The workloads that run only if they are named."""
 
