@@ -137,7 +137,7 @@ def test_leadership_passes_to_the_next_candidate_skipping_one_that_cancelled(cli
         wait(lambda: led == ["a", "c"])
         resign["c"].set()
     with pytest.raises(TypeError):
-        elections["a"].run("no function")  # type: ignore[arg-type]
+        elections["a"].run(len, 0)
     assert elections["a"].leader() is None
 
 

@@ -20,12 +20,13 @@ from ddb.client.aio.sessions.numbering import OF_LEASES, Numbering, Request, end
 from ddb.client.aio.sessions.session_pool import SessionPool
 from ddb.client.aio.sessions.sessions import Session, current
 from ddb.client.aio.watch import Feed, Watch
+from ddb.client.callbacks import check_function, check_result
 from ddb.client.generated import cleanup as blocking_cleanup
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.runtime import blocks
-from ddb.client.runtime.aio import Background, opening, this_task
+from ddb.client.runtime.aio import Background, check_callback, opening, this_task
 from ddb.client.runtime.owner import renewed_after_fork
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.servers import OF_REGISTRY, State
@@ -292,6 +293,9 @@ class Core(LeaseOwner):
         ...     await called.wait()
         True
         """
+        check_callback("The callback of `on_change`", callback, 1)
+        if on_end is not None:
+            check_callback("`on_end`", on_end, 1)
         self._has_lost_callbacks = False  # the program is registering its callbacks again, so it needs no warning
         watch = await self.watch(key=key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
         self._callback_watches.add(watch)
@@ -360,8 +364,8 @@ class Core(LeaseOwner):
         return self._cluster.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
-        """Call `callback` with the new `state` whenever it changes. It runs in the task that detected the change.
-        Returns a function that unregisters the callback.
+        """Call `callback` with the new `state` whenever it changes. It runs in the task that detected the change, so
+        it can't be a coroutine function. Returns a function that unregisters the callback.
 
         >>> async with connect(servers) as other:
         ...     forget = other.on_state(print)
@@ -369,10 +373,15 @@ class Core(LeaseOwner):
         connected
         0
         """
+        check_function("The callback of `on_state`", callback, 1)
+
+        @blocks.without_guards()
+        def tell(state: State) -> None:
+            check_result("The callback", callback(state))
+
         callbacks = self._cluster.on_state
-        callback = blocks.without_guards()(callback)
-        callbacks.append(callback)
-        return lambda: callbacks.remove(callback) if callback in callbacks else None
+        callbacks.append(tell)
+        return lambda: callbacks.remove(tell) if tell in callbacks else None
 
     @property
     def servers(self) -> tuple[str, ...]:

@@ -33,6 +33,7 @@ from ddb.client.runtime.aio import (
     Background,
     Monitor,
     Starter,
+    check_callback,
     interrupt_safe_exit,
     opening,
     run_callback,
@@ -88,6 +89,8 @@ class LeaseOwner(Operations):
         'I am'
         >>> await db.get("here")
         """
+        if on_lost is not None:
+            check_callback("`on_lost`", on_lost, 0)
         asked_at = now()
         left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
         request = {"op": "lease_grant", "ttl": ttl_s}

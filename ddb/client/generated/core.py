@@ -23,12 +23,13 @@ from ddb.client.generated.sessions.numbering import OF_LEASES, Numbering, Reques
 from ddb.client.generated.sessions.session_pool import SessionPool
 from ddb.client.generated.sessions.sessions import Session, current
 from ddb.client.generated.watch import Feed, Watch
+from ddb.client.callbacks import check_function, check_result
 from ddb.client.generated import cleanup as blocking_cleanup
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.runtime import blocks
-from ddb.client.runtime.threads import Background, this_task
+from ddb.client.runtime.threads import Background, check_callback, this_task
 from ddb.client.runtime.owner import renewed_after_fork
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import OF_REGISTRY, State
@@ -293,6 +294,9 @@ class Core(LeaseOwner):
         ...     called.wait()
         True
         """
+        check_callback("The callback of `on_change`", callback, 1)
+        if on_end is not None:
+            check_callback("`on_end`", on_end, 1)
         self._has_lost_callbacks = False  # the program is registering its callbacks again, so it needs no warning
         watch = self.watch(key=key, prefix=prefix, from_rev=from_rev, timeout_s=timeout_s)
         self._callback_watches.add(watch)
@@ -361,8 +365,8 @@ class Core(LeaseOwner):
         return self._cluster.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
-        """Call `callback` with the new `state` whenever it changes. It runs in the thread that detected the change.
-        Returns a function that unregisters the callback.
+        """Call `callback` with the new `state` whenever it changes. It runs in the thread that detected the change, so
+        it can't be a coroutine function. Returns a function that unregisters the callback.
 
         >>> with connect(servers) as other:
         ...     forget = other.on_state(print)
@@ -370,10 +374,15 @@ class Core(LeaseOwner):
         connected
         0
         """
+        check_function("The callback of `on_state`", callback, 1)
+
+        @blocks.without_guards()
+        def tell(state: State) -> None:
+            check_result("The callback", callback(state))
+
         callbacks = self._cluster.on_state
-        callback = blocks.without_guards()(callback)
-        callbacks.append(callback)
-        return lambda: callbacks.remove(callback) if callback in callbacks else None
+        callbacks.append(tell)
+        return lambda: callbacks.remove(tell) if tell in callbacks else None
 
     @property
     def servers(self) -> tuple[str, ...]:

@@ -36,6 +36,7 @@ from ddb.client.runtime.threads import (
     Background,
     Monitor,
     Starter,
+    check_callback,
     interrupt_safe_exit,
     run_callback,
     stop_all,
@@ -89,6 +90,8 @@ class LeaseOwner(Operations):
         'I am'
         >>> db.get("here")
         """
+        if on_lost is not None:
+            check_callback("`on_lost`", on_lost, 0)
         asked_at = now()
         left_s = countdown(self.timeout_s if timeout_s is None else timeout_s)
         request = {"op": "lease_grant", "ttl": ttl_s}

@@ -16,9 +16,9 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any
 
+from ddb.client.callbacks import check_function, check_result
 from ddb.client.runtime.blocks import without_guards
 from ddb.client.runtime.owner import Owner
-from ddb.errors import BadRequest
 
 _log = logging.getLogger("ddb.client")
 sleep = asyncio.sleep
@@ -50,13 +50,18 @@ def interrupt_safe_exit[F](leave: F) -> F:
     return leave
 
 
+def check_callback(name: str, callback: Callable[..., object], arguments: int | None) -> None:
+    """Raise BadRequest if this client could not run a program's `callback` with that many `arguments`."""
+    check_function(name, callback, arguments, is_awaited=True)
+
+
 async def run_callback(name: str, callback: Callable[..., object], *arguments: object) -> None:
     """Call a program's `callback`, and await its result if that is awaitable. An exception is logged under `name`, and
     not raised."""
     try:
         result = callback(*arguments)
         if inspect.isawaitable(result):
-            await result
+            check_result("The callback", await result)
     except (Exception, asyncio.CancelledError) as error:
         task = asyncio.current_task()
         if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
@@ -64,23 +69,15 @@ async def run_callback(name: str, callback: Callable[..., object], *arguments: o
         _log.exception("a callback of %s failed", name)
 
 
-def as_job(job: Callable[[], object]) -> Callable[[], Coroutine[Any, Any, None]]:
-    """Return a function that runs a program's `job` to its end. Raises BadRequest if calling `job` would not run it.
+async def run_job(job: Callable[[], object]) -> None:
+    """Run a program's `job` to its end.
 
     A plain function runs in a thread, because it would otherwise keep the event loop from renewing the job's lock. If
     it returns an awaitable, as `lambda: send(report)` may, that is awaited.
     """
-    if not callable(job) or inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
-        raise BadRequest(
-            "The job must be a non-generator function. Pass the function itself (`job`), not its result (`job()`)."
-        )
-
-    async def run() -> None:
-        result = job() if inspect.iscoroutinefunction(job) else await _in_thread(job)
-        if inspect.isawaitable(result):
-            await result
-
-    return run
+    result = job() if inspect.iscoroutinefunction(job) else await _in_thread(job)
+    if inspect.isawaitable(result):
+        check_result("The job", await result)
 
 
 async def _in_thread(function: Callable[[], object]) -> object:

@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any, Final
 
 from ddb.client.runtime import runner
-from ddb.client.runtime.aio import as_job
+from ddb.client.runtime.aio import run_job
 
 EXIT_DELAY_S: Final = 5.0  # Docker kills a container after 10
 _CTRL_C: Final = (signal.SIGINT, signal.default_int_handler)  # Python's own handler
@@ -53,7 +53,7 @@ class Runner:
             nonlocal raised
             job = functools.partial(function, argument)
             try:
-                await as_job(job if inspect.iscoroutinefunction(function) else in_thread)()
+                await run_job(job if inspect.iscoroutinefunction(function) else in_thread)
                 raised = None
             except BaseException as error:
                 raised = error

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from types import AsyncGeneratorType, FrameType, GeneratorType
 from typing import Any, Final
 
-from ddb.client.runtime.threads import check_done
+from ddb.client.callbacks import check_result
 from ddb.errors import BadRequest
 from ddb.util.clock import now
 
@@ -96,7 +96,7 @@ def outwards(frame: FrameType | None) -> Iterator[FrameType]:
 
 def _interruptible(runner: Runner, function: Callable[[Any], object], argument: object) -> None:
     """A handler raises only while this frame is on the stack. So a late signal can't hit the worker's own code."""
-    check_done(no_generator(function(argument)))
+    check_result("The job", no_generator(function(argument)))
 
 
 def _running() -> list[Runner]:

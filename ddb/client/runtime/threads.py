@@ -14,7 +14,6 @@ import _thread
 import contextlib
 import contextvars
 import importlib
-import inspect
 import itertools
 import logging
 import os
@@ -25,10 +24,10 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from ddb.client.callbacks import check_function, check_result
 from ddb.client.runtime import uwsgi
 from ddb.client.runtime.imported import imported
 from ddb.client.runtime.owner import Owner, renewed_after_fork
-from ddb.errors import BadRequest
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
@@ -36,7 +35,6 @@ INTERRUPTS = (BaseException,)
 """The exceptions that can interrupt a call at any moment: KeyboardInterrupt, and whatever else a signal handler raises,
 such as a test runner's timeout."""
 MISSING: Final = object()
-IS_ASYNC: Final = "The blocking client can't run an async job. Use the `ddb.aio` client."
 STOP_S: Final = 3.0  # how long `Background.stop` waits for a thread
 # Work resumes this long after a fork. By then the child has set itself up: it may close the files that it has
 # inherited, or let gevent patch Python, and neither is safe while another thread works.
@@ -137,30 +135,22 @@ class interrupt_safe_exit:
             self._leave(self._manager, GeneratorExit, None, None)
 
 
+def check_callback(name: str, callback: Callable[..., object], arguments: int | None) -> None:
+    """Raise BadRequest if this client could not run a program's `callback` with that many `arguments`."""
+    check_function(name, callback, arguments)
+
+
 def run_callback(name: str, callback: Callable[..., object], *arguments: object) -> None:
     """Call a program's `callback`. An exception is logged under `name`, and not raised."""
     try:
-        callback(*arguments)
+        check_result("The callback", callback(*arguments))
     except Exception:
         _log.exception("a callback of %s failed", name)
 
 
-def as_job(job: Callable[[], object]) -> Callable[[], None]:
-    """Return a function that runs a program's `job` to its end. Raises BadRequest if calling `job` would not run it."""
-    if not callable(job) or inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
-        raise BadRequest(
-            "The job must be a non-generator function. Pass the function itself (`job`), not its result (`job()`)."
-        )
-    if inspect.iscoroutinefunction(job):
-        raise BadRequest(IS_ASYNC)
-    return lambda: check_done(job())
-
-
-def check_done(result: object) -> None:
-    """Raise BadRequest if the `result` of a job shows that it has not run, as that of `lambda: send(report)` may."""
-    if inspect.iscoroutine(result):
-        result.close()
-        raise BadRequest(IS_ASYNC)
+def run_job(job: Callable[[], object]) -> None:
+    """Run a program's `job` to its end."""
+    check_result("The job", job())
 
 
 class Monitor:

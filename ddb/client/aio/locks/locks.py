@@ -34,6 +34,7 @@ from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.locks.holds import Hold, Holdable
 from ddb.client.aio.recipe import putting
+from ddb.client.callbacks import check_result
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.recipe_keys import (
     Leader,
@@ -49,6 +50,7 @@ from ddb.client.requests import Condition
 from ddb.client.results import Item
 from ddb.client.runtime.aio import (
     Background,
+    check_callback,
     interrupt_safe_exit,
     run_callback,
     this_task,
@@ -88,6 +90,8 @@ class Semaphore(Holdable):
         deferred.checked_value(value)
         self.value = value  #: The value that identifies the holder to other clients.
         self._wait_s = wait_s
+        if on_lost is not None:
+            check_callback("`on_lost`", on_lost, 0)
         self._on_lost = on_lost
 
     def acquire(self, wait_s: float | None = None) -> Coroutine[Any, Any, bool]:
@@ -380,8 +384,9 @@ class Election(Lock):
         >>> await db.election("mayor").run(govern, "Oslo")
         'Oslo is governed'
         """
+        check_callback("The function passed to `run`", function, None)
         async with self:
-            return await function(*arguments)
+            return check_result("The function passed to `run`", await function(*arguments))
 
     async def proclaim(self, value: Any) -> None:
         """Update the leader's published value. Raises `LockLost` if leadership was lost.

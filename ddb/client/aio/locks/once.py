@@ -34,7 +34,7 @@ from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
 from ddb.client.requests import Condition
 from ddb.client.results import TxnResult
 from ddb.client.retrying import is_transient, may_pass
-from ddb.client.runtime.aio import as_job, sleep
+from ddb.client.runtime.aio import check_callback, run_job, sleep
 from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util.clock import now
@@ -121,7 +121,7 @@ class Once(Recipe):
 
     async def run(self, job: Callable[[], object]) -> bool:
         """Call `job` if it is this caller's turn. Returns whether it was."""
-        work = as_job(job)
+        check_callback("The job", job, 0)
         if not self._wants_to_run(record := await self._ask()):
             await self._record_turned_away(record)
             return False
@@ -139,7 +139,7 @@ class Once(Recipe):
                 await self._until(lambda event: event.key != self.prefix + ASKED, state.rev, Deadline(None))
             elif await self.lock.acquire(wait_s=0):
                 try:
-                    return await self._run_with_lock(work)
+                    return await self._run_with_lock(lambda: run_job(job))
                 finally:
                     await self.lock._release(self.lock._holder())
 

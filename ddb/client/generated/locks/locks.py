@@ -37,6 +37,7 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.locks.holds import Hold, Holdable
 from ddb.client.generated.recipe import putting
+from ddb.client.callbacks import check_result
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.recipe_keys import (
     Leader,
@@ -52,6 +53,7 @@ from ddb.client.requests import Condition
 from ddb.client.results import Item
 from ddb.client.runtime.threads import (
     Background,
+    check_callback,
     interrupt_safe_exit,
     run_callback,
     this_task,
@@ -91,6 +93,8 @@ class Semaphore(Holdable):
         deferred.checked_value(value)
         self.value = value  #: The value that identifies the holder to other clients.
         self._wait_s = wait_s
+        if on_lost is not None:
+            check_callback("`on_lost`", on_lost, 0)
         self._on_lost = on_lost
 
     def acquire(self, wait_s: float | None = None) -> bool:
@@ -383,8 +387,9 @@ class Election(Lock):
         >>> db.election("mayor").run(govern, "Oslo")
         'Oslo is governed'
         """
+        check_callback("The function passed to `run`", function, None)
         with self:
-            return function(*arguments)
+            return check_result("The function passed to `run`", function(*arguments))
 
     def proclaim(self, value: Any) -> None:
         """Update the leader's published value. Raises `LockLost` if leadership was lost.

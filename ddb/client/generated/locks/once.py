@@ -37,7 +37,7 @@ from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
 from ddb.client.requests import Condition
 from ddb.client.results import TxnResult
 from ddb.client.retrying import is_transient, may_pass
-from ddb.client.runtime.threads import as_job, sleep
+from ddb.client.runtime.threads import check_callback, run_job, sleep
 from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util.clock import now
@@ -124,7 +124,7 @@ class Once(Recipe):
 
     def run(self, job: Callable[[], object]) -> bool:
         """Call `job` if it is this caller's turn. Returns whether it was."""
-        work = as_job(job)
+        check_callback("The job", job, 0)
         if not self._wants_to_run(record := self._ask()):
             self._record_turned_away(record)
             return False
@@ -142,7 +142,7 @@ class Once(Recipe):
                 self._until(lambda event: event.key != self.prefix + ASKED, state.rev, Deadline(None))
             elif self.lock.acquire(wait_s=0):
                 try:
-                    return self._run_with_lock(work)
+                    return self._run_with_lock(lambda: run_job(job))
                 finally:
                     self.lock._release(self.lock._holder())
 

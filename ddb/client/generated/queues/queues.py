@@ -12,8 +12,6 @@ queue_worker.py does so in a loop.
 
 from __future__ import annotations
 
-import contextlib
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -29,7 +27,7 @@ from ddb.client.job_endings import Failure
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Condition, HasId, given
 from ddb.client.results import FailedItem, Item
-from ddb.client.runtime.threads import INTERRUPTS, as_job, interrupt_safe_exit
+from ddb.client.runtime.threads import INTERRUPTS, check_callback, interrupt_safe_exit
 from ddb.client.runtime.runner import CutShort
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import to_wire
@@ -151,7 +149,7 @@ class Queue(ExactlyOnceRecipe):
         >>> db.queue("letters").work(send, stop=done)
         sent to Ada
         """
-        _check_function(function)
+        check_callback("The function passed to `work`", function, 1)
         if stop is not None and not hasattr(stop, "is_set"):
             raise BadRequest(f"`stop` must be an Event, not {type(stop).__name__}.")
         is_stopped = None if stop is None else stop.is_set
@@ -239,16 +237,6 @@ class Queue(ExactlyOnceRecipe):
             if show is not None:
                 show(count)
         return count
-
-
-def _check_function(function: Callable[..., object]) -> None:
-    """Raise BadRequest if `function` would fail each item without running."""
-    as_job(function)
-    try:
-        with contextlib.suppress(ValueError):  # a built-in function may have no signature
-            inspect.signature(function, follow_wrapped=False).bind(None)
-    except TypeError:
-        raise BadRequest("The function passed to `work` must accept one argument, a `Task`.") from None
 
 
 def enqueuing(db: Core, queue: Queue, value: Any, priority: int, delay_s: float | None) -> dict[str, Any]:
