@@ -1,4 +1,4 @@
-"""The replicated objects of 5.1.0 keep their behaviour, and programs of the previous release share today's."""
+"""Replicated objects from before 6.0 keep their behaviour, and programs of the previous release share today's."""
 
 import subprocess
 import sys
@@ -33,6 +33,10 @@ class Pool:
     @ddb.command
     def take(self):
         self.notes.append(self.free.pop())
+
+    @ddb.command
+    def note(self, anything):
+        self.notes.append(anything)
 
     @ddb.command
     def mark(self, status: Status, pair: tuple[int, int]):
@@ -96,3 +100,39 @@ def test_the_previous_release_shares_an_object_with_more_than_the_types_of_json(
         pool.call(Pool.add, [number])
     assert pool.read().notes == [[True, (1, 2)], [True, (3, 4)]]
     assert old("print(len(pool.read().free))", releases.PREVIOUS) == "205"
+
+
+def last_argument(pool):
+    """What a command gets for a tuple that no annotation asks for."""
+    pool.call(Pool.note, (0, 0))
+    return pool.read().notes[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("creator", "arrives"), [(releases.PREVIOUS, [0, 0]), (None, (0, 0))])
+def test_both_releases_agree_on_the_arguments_in_an_object_that_either_has_created(client, old, creator, arrives):
+    if creator:
+        old("pool.reset()", creator)
+    pool = client.replicated("pool", Pool)
+    assert last_argument(pool) == arrives
+    old("pool.call(Pool.note, (1, 1)), [pool.call(Pool.add, [n]) for n in range(205)]", releases.PREVIOUS)
+    assert client["ddb/object/pool/info/head"]["calls"], "the previous release has stored a snapshot"
+    assert last_argument(pool) == arrives
+    notes = [arrives, [1, 1], arrives]
+    assert pool.read().notes == client.replicated("pool", Pool).read().notes == notes
+    assert old("print(pool.read().notes)", releases.PREVIOUS) == repr(notes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("creator", "arrives"), [(releases.PREVIOUS, [0, 0]), (None, (0, 0))])
+def test_an_object_gets_its_arguments_in_the_same_way_until_its_state_is_discarded(client, old, creator, arrives):
+    if creator:
+        old("pool.reset()", creator)
+    assert last_argument(client.replicated("pool", Pool)) == arrives
+    for migration in ddb.Migration(1), ddb.Migration(2, convert=lambda state: state):
+        pool = client.replicated("pool", Pool, version=migration.version + 1, migrations=[migration])
+        assert last_argument(pool) == arrives
+    pool.reset(pool.read())
+    assert last_argument(pool) == arrives
+    pool.reset()
+    assert last_argument(pool) == (0, 0)

@@ -17,10 +17,11 @@ from dataclasses import dataclass
 from time import thread_time
 from typing import Any, Final, NamedTuple, cast
 
+from ddb.client.callbacks import check_function
 from ddb.client.replicated.attributes import attributes_of, by_name, set_attributes
 from ddb.client.replicated.declared_classes import Shape, calls_on_self, has_own_form
 from ddb.client.replicated.isolation import InputSpy, raise_if_from_signal, without_signals
-from ddb.client.replicated.legacy_arguments import LegacyArguments
+from ddb.client.replicated.legacy_arguments import LegacyArguments, Origin
 from ddb.client.replicated.private_names import current_name, with_current_names
 from ddb.client.replicated.sorted_sets import SetSorter
 from ddb.client.replicated.typed_json import (
@@ -78,6 +79,10 @@ class Migration:
     version: int
     old: type[Any] | None = None
     convert: Callable[[Any], Any] | None = None
+
+    def __post_init__(self) -> None:
+        if self.convert is not None:
+            check_function("`convert`", self.convert, 1)
 
 
 class Outcome(NamedTuple):
@@ -249,9 +254,12 @@ class ReplicatedClass[S]:
             f"{shown:.80} is not a command of the class. Pass one of {known}, or mark the method with @ddb.command."
         )
 
-    def encode_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], keeps_tuples: bool = True) -> str:
-        """Return a call of the command `name` as JSON. Raises BadRequest if the arguments don't fit the command or
-        can't be stored, and TooLarge above TEXT_BYTES_MAX."""
+    def encode_call(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], origin: Origin = Origin.V6_0
+    ) -> str:
+        """Return a call of the command `name` as JSON, for an object of that `origin`. Raises BadRequest if the
+        arguments don't fit the command or can't be stored, and TooLarge above TEXT_BYTES_MAX."""
+        converts = self.runs_on_5_1 and origin < Origin.V6_0
         subject = f"The call of {self.name}.{name}"
         try:
             bound = self._signatures[name].bind(None, *args, **kwargs)
@@ -260,23 +268,35 @@ class ReplicatedClass[S]:
             raise BadRequest(f"Invalid arguments for {self.name}.{name}: {error}.") from None
         with contextlib.suppress(BadRequest):  # on an error, the loop below finds the argument that is to blame
             text = self._text_of([name, [*args], {**kwargs}], subject, "", may_share=True)
-            if not (is_typed(text) and self.runs_on_5_1):
+            if not (converts and is_typed(text)):
                 return text
         for parameter, value in bound.arguments.items():
             if bound.signature.parameters[parameter].kind is inspect.Parameter.VAR_POSITIONAL:
                 value = [*value]
-            if self.runs_on_5_1:
-                value = bound.arguments[parameter] = self._legacy.convert(name, parameter, value, keeps_tuples)
+            if converts:
+                value = bound.arguments[parameter] = self._legacy.convert(name, parameter, value, origin)
             self._text_of(value, subject, f"In the call to {self.name}.{name}, {parameter}", may_share=True)
         return self._text_of([name, [*bound.args[1:]], bound.kwargs], subject, "", may_share=True)
 
-    def for_object_of_5_1(self, text: str) -> str:
-        """Re-encode the call `text` for an object that 5.1.0 has created, with lists in place of tuples. That object's
-        state holds lists, and a tuple never equals a list (legacy_arguments.py)."""
-        if not (is_typed(text) and self.runs_on_5_1):
-            return text
-        name, args, kwargs = self._types.loads(text)
-        return self.encode_call(name, args, kwargs, keeps_tuples=False)
+    def call_encoder(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[Origin], str]:
+        """Return `encode_call` as a function of the object's origin, which only the cluster knows. It uses the
+        arguments as they are now, because another task may change them while the caller waits for the cluster."""
+        refusal = None
+        try:
+            text = self.encode_call(name, args, kwargs)
+        except (BadRequest, TooLarge) as error:
+            refusal = error
+            text = self.encode_call(name, args, kwargs, Origin.V5_2)  # an old object may accept them as plain JSON
+
+        def encode(origin: Origin) -> str:
+            if origin is Origin.V6_0 and refusal is not None:
+                raise refusal
+            if origin is Origin.V6_0 or not (self.runs_on_5_1 and is_typed(text)):
+                return text
+            _, args, kwargs = self._types.loads(text)
+            return self.encode_call(name, args, kwargs, origin)
+
+        return encode
 
     def run(self, state: S, text: str) -> Outcome:
         """Apply the call `text` to `state`. The command's own exception is returned in the outcome. If this method

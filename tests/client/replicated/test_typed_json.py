@@ -25,6 +25,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import ddb
+from ddb.client.replicated.legacy_arguments import Origin
 from ddb.client.replicated.local_copy import Copy, Snapshot
 from ddb.client.replicated.sorted_sets import SortedFrozenSet, SortedSet
 from ddb.client.replicated.user_class import ReplicatedClass
@@ -337,23 +338,48 @@ def test_decoding_rejects_stored_values_that_do_not_match_an_annotated_type(stor
         BOARD.decode(f'["typed", {{"anything":{stored}}}]')
 
 
-def test_arguments_keep_their_types_except_where_release_5_1_0_passed_plain_json(caplog):
-    class Colour(enum.StrEnum):
-        RED = "red"
+class Colour(enum.StrEnum):
+    RED = "red"
 
-    @dataclass
-    class Old:
-        status: Status | None = None
 
-        @ddb.command
-        def echo(self, pair: tuple[int, int], anything):
-            return pair, anything
+@dataclass
+class Plain:
+    status: Status | None = None
 
-    calls = [("echo", (1, 2), value) for value in ((3,), (4,), Colour.RED, Status.DONE, {(5,)})]
-    _, results = applied(Old, *calls)
-    assert exactly(results) == exactly([((1, 2), value) for value in ([3], [4], "red", Status.DONE, {(5,)})])
-    (warning,) = caplog.messages
-    assert warning.startswith("Old.echo gets anything as plain JSON, [3], and not as (3,).")
+    @ddb.command
+    def echo(self, pair: tuple[int, int], anything):
+        return pair, anything
+
+
+def echoed(origin, *values):
+    kind = ReplicatedClass(Plain)
+    return [kind.run(Plain(), kind.call_encoder("echo", [(1, 2), one], {})(origin)).result for one in values]
+
+
+def test_a_new_object_gets_arguments_with_their_types(caplog):
+    values = (3,), [{"$tuple": (0, 0)}], Counter("aab"), OrderedDict(b=1, a=2), Status.DONE, {(5,)}
+    assert exactly(echoed(Origin.V6_0, *values)) == exactly([((1, 2), value) for value in values])
+    assert not caplog.messages
+
+
+def test_a_new_object_refuses_an_argument_whose_type_it_can_not_keep():
+    with pytest.raises(ddb.BadRequest, match="anything is of type Colour, which no annotation names"):
+        echoed(Origin.V6_0, Colour.RED)
+
+
+@pytest.mark.parametrize(("origin", "pair"), [(Origin.V5_1, [1, 2]), (Origin.V5_2, (1, 2))])
+def test_an_old_object_gets_plain_json_as_before(caplog, origin, pair):
+    results = echoed(origin, (3,), (4,), Colour.RED, Status.DONE, {(5,)})
+    assert exactly(results) == exactly([(pair, value) for value in ([3], [4], "red", Status.DONE, {(5,)})])
+    assert caplog.text.count("gets anything") == caplog.text.count("Plain.echo gets anything as [3], not (3,).") == 1
+
+
+@pytest.mark.parametrize(("origin", "item"), [(Origin.V6_0, (1,)), (Origin.V5_2, (1,)), (Origin.V5_2, Colour.RED)])
+def test_an_argument_may_change_while_its_call_waits_for_the_cluster(origin, item):
+    kind, items = ReplicatedClass(Plain), [item]
+    encode = kind.call_encoder("echo", [(1, 2), items], {})
+    items.clear()
+    assert len(kind.run(Plain(), encode(origin)).result[1]) == 1
 
 
 # --- classes as people write them

@@ -29,6 +29,7 @@ from ddb.client.aio.leases import Lease
 from ddb.client.aio.recipe_support import RecipeSupport
 from ddb.client.recipe_keys import call_order, prefix_of
 from ddb.client.replicated.isolation import without_signals
+from ddb.client.replicated.legacy_arguments import Origin
 from ddb.client.replicated.local_copy import Copy, Snapshot
 from ddb.client.replicated.user_class import ReplicatedClass
 from ddb.client.requests import Condition
@@ -61,9 +62,9 @@ class Head(NamedTuple):
     digest: str
 
     @property
-    def is_from_5_1(self) -> bool:
-        """Whether a program of 5.1.0 created this state. Later releases mark their epochs by longer names."""
-        return len(self.epoch) <= 12
+    def origin(self) -> Origin:
+        """The release that created the object, which decides how its commands get their arguments."""
+        return Origin(min(max(len(self.epoch) // 2, Origin.V5_1), Origin.V6_0))
 
 
 class End(NamedTuple):
@@ -268,14 +269,12 @@ class CallLog:
                 raise
 
     async def begin_epoch(
-        self, kind: ReplicatedClass[Any], version: int, text: str, tip: Tip | None, is_from_5_1: bool = False
+        self, kind: ReplicatedClass[Any], version: int, text: str, tip: Tip | None, origin: Origin
     ) -> None:
         """Replace the object's state by `text`, and start an empty log (a new epoch). With a `tip`, do so only if the
         object has not changed since then."""
         snapshot = Snapshot(0, text)
-        head = Head(
-            os.urandom(6 if is_from_5_1 else 7).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest
-        )
+        head = Head(os.urandom(origin).hex(), version, kind.commands, kind.attributes, 0, snapshot.digest)
         unchanged: list[Condition] = []
         if tip is not None:
             unchanged = [self._has_head(tip), {"key": self.count_key, "rev": tip.end.call_rev}]

@@ -32,17 +32,19 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.recipe import POLL_S, outlast_outage
 from ddb.client.generated.replicated.replicated_follower import Attempts, Follower
 from ddb.client.generated.replicated.replicated_log import Call, CallLog, Check, End, Head, Tip
+from ddb.client.callbacks import check_function, check_result
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one
 from ddb.client.replicated.check_budget import CheckBudget
 from ddb.client.replicated.isolation import raise_if_from_signal
+from ddb.client.replicated.legacy_arguments import Origin
 from ddb.client.replicated.local_copy import STATE_BYTES_PER_CALL, Copy, Snapshot
 from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
 from ddb.client.requests import listed
 from ddb.client.runtime.threads import Monitor
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.timeouts import Deadline, seconds
-from ddb.errors import BadRequest, Compacted, DdbError, NotInTime, Overloaded, ResultLost, TooLarge
+from ddb.errors import BadRequest, Compacted, DdbError, Diverged, NotInTime, Overloaded, ResultLost, TooLarge
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
@@ -92,14 +94,14 @@ class Replicated[S]:
         applied, and `ResultLost` means it was.
         """
         name = self._kind.name_of(command)
-        text = self._kind.encode_call(name, args, kwargs)
+        encode = self._kind.call_encoder(name, args, kwargs)
         cutoff_at = now() - FRESH_S
         may_be_outdated = True
         attempts = Attempts(self._log)
         outcome = None
         while outcome is None:
             attempts.next()
-            if prepared := self._exclusively(self._prepare, name, text, cutoff_at, may_be_outdated):
+            if prepared := self._exclusively(self._prepare, name, encode, cutoff_at, may_be_outdated):
                 outcome = self._append(*prepared)
             cutoff_at = now()
             may_be_outdated = False
@@ -117,6 +119,7 @@ class Replicated[S]:
     def read(self, function: Callable[[S], Any] = lambda state: state) -> Any:
         """Return a copy of `function(state)`, or of the whole state. The state reflects every call completed before the
         read began. `function` must not modify it; doing so through a command raises `BadRequest`."""
+        check_function("The read function", function)
         return self._exclusively(self._read, function, now())
 
     def wait_for[T](self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
@@ -140,7 +143,11 @@ class Replicated[S]:
         """Replace the state with `state` (default: the initial state) for all clients. This works even if the stored
         object is unreadable or has a different version."""
         text = self._kind.initial_text() if state is None else self._kind.encode(state)
-        self._log.begin_epoch(self._kind, self.version, text, None)
+        origin = Origin.V6_0
+        with contextlib.suppress(Diverged):
+            if state is not None and (head := self._log.tip().head):
+                origin = max(head.origin, Origin.V5_2)  # `state` may come from `read`, and hold old arguments
+        self._log.begin_epoch(self._kind, self.version, text, None, origin)
 
     def delete(self) -> None:
         """Delete the object's keys. A later call starts again from the initial state."""
@@ -152,17 +159,15 @@ class Replicated[S]:
     # --- the steps of a call ------------------------------------------------------------------------------------
 
     def _prepare(
-        self, name: str, text: str, cutoff_at: float, may_be_outdated: bool
+        self, name: str, encode: Callable[[Origin], str], cutoff_at: float, may_be_outdated: bool
     ) -> tuple[Head, Tip, Call, bool] | None:
-        """Create the object if necessary, and test the encoded call `text` on a scratch copy. Returns the object's
-        `Head` and `Tip`, the call to append, and whether to check the state after it. Returns None if the caller must
-        try again, because the object first had to be marked as holding types beyond JSON's, or because the call failed
-        its test on an outdated copy."""
+        """Create the object if necessary, encode the call, and test it on a scratch copy. Returns the object's `Head`
+        and `Tip`, the call to append, and whether to check the state after it. Returns None if the caller must try
+        again, because the call failed its test on an outdated copy."""
         copy = self._follower.sync(cutoff_at, create=True)
         tip = self._follower.tip
         assert tip.head is not None, "it was created"
-        if tip.head.is_from_5_1:
-            text = self._kind.for_object_of_5_1(text)
+        text = encode(tip.head.origin)
         budget = self._budgets[name]
         is_watched = budget.earn() and copy.is_watched
         try:
@@ -280,7 +285,7 @@ class Replicated[S]:
         self._follower.copy = None  # until it is known to be unchanged
         try:
             with self._kind.reading(copy.state, on_command):
-                result = _copied(function(copy.state))
+                result = _copied(check_result("The read function", function(copy.state)))
         finally:
             if not (before or has_called):
                 self._follower.copy = copy

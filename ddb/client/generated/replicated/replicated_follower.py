@@ -18,7 +18,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from ddb.client.generated.replicated.replicated_log import NO_CALL, TYPED, Call, CallLog, End, Head, Tip
+from ddb.client.callbacks import check_result
 from ddb.client.replicated.isolation import InputSpy
+from ddb.client.replicated.legacy_arguments import Origin
 from ddb.client.replicated.local_copy import Copy, Snapshot
 from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
 from ddb.client.runtime.threads import sleep
@@ -191,7 +193,7 @@ class Follower[S]:
         """Create the object of `tip` or migrate it, unless another program is faster."""
         try:
             if tip.head is None:
-                self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), tip)
+                self._log.begin_epoch(self._kind, self._version, self._kind.initial_text(), tip, Origin.V6_0)
             else:
                 self._migrate(tip.head, tip)
         except Forbidden as error:
@@ -242,9 +244,13 @@ class Follower[S]:
             if contents is None:
                 return
             state = contents.replay(old).state
-            state = self._kind.take_over(old, state) if migration.convert is None else migration.convert(state)
-            is_from_5_1 = head.is_from_5_1 and migration.convert is None
-            self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), tip, is_from_5_1)
+            origin = head.origin
+            if migration.convert is None:
+                state = self._kind.take_over(old, state)
+            else:
+                state = check_result("`convert`", migration.convert(state))
+                origin = max(origin, Origin.V5_2)  # not V6_0, because `convert` may have left old arguments as they are
+            self._log.begin_epoch(self._kind, self._version, self._kind.encode(state), tip, origin)
         finally:
             lease.give_back()
 
