@@ -18,6 +18,8 @@ BREAKS = [
     Break("watch.close()", "await watch.close()"),
     Break("from ddb.client.client import Client", "from ddb import Client"),
     Break("ddb.aio.TIMEOUT_S", "ddb.client.TIMEOUT_S"),
+    Break("call(Board.move, (0, 0))", "call(Board.move, [0, 0])"),
+    Break("async def changed", "def changed"),
     Break('ddb.Lock(db, "a", 1, 30)', 'db.lock("a", 30)'),
     Break("--allow ddb/queue/mail/item/:rw", "--allow ddb/queue/mail/:rw"),
     Break("ddb status -o table", "ddb status -o csv"),
