@@ -20,7 +20,7 @@ SCALARS: Final = JSON_SCALARS | {bytes}
 def copy_like(original: Any, kept: Any) -> Any:
     """Return a copy of `kept`, with the classes of its `original` as far as that is possible."""
     copied, _ = json_copy(kept)
-    if copied is not None and _fingerprint(original):
+    if copied is not None and fingerprint(original):
         return _refilled(original, copied) if type(original) in STANDARD_DICTS else copied
     with contextlib.suppress(Exception):  # the program may have put anything into the original since
         if is_same(copied := _copy_with_classes(original), kept):
@@ -30,7 +30,7 @@ def copy_like(original: Any, kept: Any) -> Any:
 
 def is_same(one: Any, other: Any) -> bool:
     """Whether two values would be stored alike. `==` would take 1 for True."""
-    if (fingerprint := _fingerprint(one)) and fingerprint == _fingerprint(other):
+    if (first := fingerprint(one)) and first == fingerprint(other):
         return True
     try:
         return strict_json.encode(to_wire(one)) == strict_json.encode(to_wire(other))
@@ -38,7 +38,7 @@ def is_same(one: Any, other: Any) -> bool:
         return False
 
 
-def _fingerprint(value: Any) -> bytes | None:
+def fingerprint(value: Any) -> bytes | None:
     """Bytes that stand for `value`, made at the speed of C. None if it holds more than Python's basic types."""
     try:
         return marshal.dumps(as_dict(value), 2)  # later versions also tell which objects are shared

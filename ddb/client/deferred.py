@@ -75,7 +75,7 @@ class Writes:
                 "bytes."
             )
         self.operations.append(kept)
-        self.originals.note(write.get("key"), write.get("value"), kept.get("value"))
+        self.originals.note_write(kept, write.get("value"))
         self._bytes = size
 
 

@@ -1,104 +1,130 @@
-"""The lists and dictionaries that a program has passed to a transaction or a task, which keep copies of them.
+"""Finds the changes to a program's lists and dictionaries that a transaction or a task would lose.
 
-A later change to such an *original* is not written, so the commit warns of it:
+A commit writes the copies that the puts have made. It would miss both of these changes, so it fails instead:
+
+    tx["cart"].append("milk")
 
     items = tx["cart"] = []
     items.append("milk")
 
-A program that passes the changed original again under another key *reuses* it, as a loop does that fills one
-dictionary for many keys. That program relies on the copies, and gets no warning.
+A changed *original* is spared in these cases:
+- The program has put or enqueued it afterwards, under any key.
+- The program has deleted or replaced its key.
+- The program *reuses* it, as a loop does that fills one dictionary for many keys. That program relies on the copies.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
-import sys
-from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from ddb.client.copies import SCALARS, copy_like, is_same
+from ddb.client.copies import SCALARS, copy_like, fingerprint, is_same
+from ddb.errors import BadRequest
 
-_log = logging.getLogger("ddb.client")
-REPLACED_MAX: Final = 20  # of the puts that were read back and replaced, older ones are compared early and forgotten
+REPLACED_MAX: Final = 20  # of a key's replaced puts, older ones are compared early and forgotten
 
 _Part = tuple[int, int]
 """A container within an original: its id, and its depth there."""
 
 
 class _Put(NamedTuple):
-    """At this `place` in its code, the program has put `original` under `key`, or into a queue if that is None. `kept`
-    is the copy, which never changes."""
+    """The program has put `original` under `key`, or into a queue if that is None. `kept` is the copy, which never
+    changes."""
 
     key: str | None
     original: Any
     kept: Any
-    place: str
 
 
 class Originals:
     """The originals of one transaction or task."""
 
     def __init__(self) -> None:
+        self._reads: list[tuple[str, Any, bytes | None]] = []  # keys, their values, and the values' fingerprints
+        self._written_after: dict[str, int] = {}  # by key: the number of `_reads` at its latest write
         self._latest: dict[str, _Put] = {}
-        self._read: dict[str, Any] = {}  # by key: what the program has got when it read the latest put back
+        self._read_back: dict[str, Any] = {}  # by key: what the program has got when it read the latest put back
         # Such a put still counts when another one replaces it, because that may build on it.
-        self._replaced: deque[_Put] = deque()
-        self._others: list[_Put] = []  # enqueues, and replaced puts that were found changed
+        self._replaced: dict[str, list[_Put]] = {}
+        self._enqueued: list[_Put] = []
 
-    def note(self, key: str | None, original: Any, kept: Any) -> None:
-        """Note a put, a delete or an enqueue that has passed its check."""
+    def note_reads(self, values: Mapping[str, Any]) -> None:
+        """Note the `values` that the program gets for these keys, before it can change them."""
+        self._reads += [(key, one, fingerprint(one)) for key, one in values.items() if isinstance(one, (dict, list))]
+
+    def note_write(self, write: Mapping[str, Any], original: Any) -> None:
+        """Note a put, a delete or an enqueue that has passed its check. `write` has the copy of the `original`."""
+        key, kept = write.get("key"), write.get("value")
         if key is None:
-            self._others.append(_Put(key, original, kept, ""))
+            self._enqueued.append(_Put(key, original, kept))
             return
-        earlier = self._latest.pop(key, None)
-        if earlier is not None and key in self._read:
-            read = self._read.pop(key)
+        self._written_after[key] = len(self._reads)
+        earlier, read = self._latest.pop(key, None), self._read_back.pop(key, None)
+        if write["op"] == "delete":
+            self._replaced.pop(key, None)
+        elif earlier is not None and read is not None:
+            replaced = self._replaced.setdefault(key, [])
             if earlier.original is not original:
-                self._replaced.append(earlier)
+                replaced.append(earlier)
             elif not is_same(read, kept):  # the original replaces a copy, which the program may have changed
-                self._replaced.append(earlier._replace(original=read))
-            if len(self._replaced) > REPLACED_MAX:
-                self._others += _changed([self._replaced.popleft()])
+                replaced.append(earlier._replace(original=read))
+            if len(replaced) > REPLACED_MAX and not _changed([replaced[-REPLACED_MAX]]):
+                del replaced[-REPLACED_MAX]
         if type(original) not in SCALARS:
-            self._latest[key] = _Put(key, original, kept, _place_in_program())
+            self._latest[key] = _Put(key, original, kept)
 
     def read_back(self, key: str, value: Any) -> Any:
         """Return what the program shall get for `key`, under which `value` is to be written. The first read gets a new
         copy, with the original's classes, such as `Counter`."""
         put = self._latest.get(key)
-        if put is None or key in self._read:
+        if put is None or key in self._read_back:
             return value
-        self._read[key] = copy_like(put.original, value)
-        return self._read[key]
+        self._read_back[key] = copy_like(put.original, value)
+        return self._read_back[key]
 
-    def warn_of_changes(self) -> None:
-        """Log a warning for each key whose original has changed since its put."""
-        puts = [*self._others, *self._replaced, *self._latest.values()]
-        if not (changed := _changed(put for put in puts if put.key is not None)):
-            return
-        passed_again = _passed_again(puts)
-        places = {}
-        for put in changed:
-            with contextlib.suppress(Exception):  # an original may be unreadable by now, as a closed view is
-                if _loses_change(put.original, put.kept, 0, passed_again):
-                    places[put.key] = put.place
-        for key, place in places.items():
-            _log.warning(
-                "%s: the value for the key %r was changed after this put copied it, so the change will not be "
-                "written. Call `put` after the last modification.",
-                place,
-                key,
+    def check(self) -> None:
+        """Raise BadRequest if the commit would lose a change."""
+        for key, done in self._lost():
+            raise BadRequest(
+                f"The value of {key!r} was changed after it was {done}. That change would be lost, so nothing was "
+                f"written. To store it, call `put({key!r}, value)` after the last change. Otherwise, change a copy."
             )
 
+    def _lost(self) -> Iterator[tuple[str | None, str]]:
+        """Each key whose change would be lost, and what the program had done with its value before the change."""
+        changed_reads = [
+            (key, value)
+            for number, (key, value, before) in enumerate(self._reads)
+            if number >= self._written_after.get(key, 0) and before and before != fingerprint(value)
+        ]
+        replaced = [put for puts in self._replaced.values() for put in puts]
+        changed_puts = _changed([*replaced, *self._latest.values()])
+        if not (changed_reads or changed_puts):
+            return
+        written = [*self._enqueued, *self._latest.values()]
+        passed_again = _passed_again([*replaced, *written]) if changed_puts else set()
+        for put in changed_puts:
+            latest = self._latest.get(put.key or "")
+            with contextlib.suppress(Exception):  # an original may be unreadable by now, as a closed view is
+                is_rewritten = latest is not None and is_same(put.original, latest.kept)
+                if not is_rewritten and _loses_change(put.original, put.kept, 0, passed_again):
+                    yield put.key, "put"
+        unwritten = {id(value): key for key, value in changed_reads if (id(value), 0) not in passed_again}
+        for put in written if unwritten else ():
+            with contextlib.suppress(Exception):
+                _drop_written(unwritten, put.original, put.kept)
+        for key in unwritten.values():
+            yield key, "read"
 
-def _place_in_program() -> str:
-    """The file and the line from which the program has called the client."""
-    frame = sys._getframe(2)
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("ddb.client."):
-        frame = frame.f_back
-    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+def _drop_written(unwritten: dict[int, str], original: Any, kept: Any) -> None:
+    """Remove from `unwritten` the id of each container in `original` that has not changed since `kept` was copied."""
+    if id(original) in unwritten and is_same(original, kept):
+        del unwritten[id(original)]
+    for inner, inner_kept in _pairs(original, kept) if unwritten else ():
+        if type(inner) not in SCALARS:
+            _drop_written(unwritten, inner, inner_kept)
 
 
 def _changed(puts: Iterable[_Put]) -> list[_Put]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import re
 import threading
 
 import pytest
@@ -46,6 +47,11 @@ def run(client, code, how="transaction"):
     return client.get(KEY, None)
 
 
+def assert_fails(client, code, how="transaction"):
+    with pytest.raises(ddb.BadRequest, match=re.escape(f"{KEY!r} was changed after")):
+        run(client, code, how)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["transaction", "task"])
 @pytest.mark.parametrize(
@@ -63,16 +69,81 @@ def run(client, code, how="transaction"):
         ([], "v.append(1); tx.put('order', {'items': v})"),
     ],
 )
-def test_a_later_change_is_reported_with_its_key_and_the_line_of_the_put(client, caplog, how, value, change):
-    assert run(client, f"v = {value!r}\ntx.put(KEY, v)\n{change}", how) == value
-    (warning,) = caplog.messages
-    assert warning.startswith("shop.py:2: ") and repr(KEY) in warning
+def test_a_change_after_a_put_fails_with_its_key(client, how, value, change):
+    assert_fails(client, f"v = {value!r}\ntx.put(KEY, v)\n{change}", how)
+    assert client.get(KEY) is None and len(client.queue("q").failed()) == (how == "task")
 
 
-@pytest.mark.parametrize("then", ["", "tx[KEY] = tx[KEY] + ['egg']", "for n in range(50): tx[KEY] += [n]"])
-def test_appending_to_a_list_after_put_warns_that_the_change_was_not_stored(client, caplog, then):
-    assert "milk" not in run(client, f"items = tx[KEY] = tx.get(KEY, [])\nitems.append('milk')\n{then}")
-    assert [message[:10] for message in caplog.messages] == ["shop.py:1:"]
+@pytest.mark.parametrize(
+    "then",
+    [
+        "items.append('milk')",
+        "items.append('milk'); tx[KEY] = tx[KEY] + ['egg']",
+        "items.append('milk')\nfor n in range(50): tx[KEY] += [n]",
+        "tx[KEY] += ['egg']; items.append('milk')",
+        "tx[KEY].append('milk'); tx[KEY] = items",
+    ],
+)
+def test_a_lost_change_fails_although_the_key_is_put_again(client, then):
+    assert_fails(client, f"items = tx[KEY] = tx.get(KEY, [])\n{then}")
+
+
+USER = {"credit": 1, "cart": [b"\xff"], "last": {}}
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "tx[KEY]['credit'] -= 3; tx['shop'] = 3",
+        "tx[KEY]['credit'] = True",
+        "tx[KEY]['cart'].append('milk')",
+        "tx[KEY]['cart'].append(object())",
+        "tx.item(KEY).value.clear()",
+        "for _, user in tx.items('cart/'): user['credit'] += 1",
+        "tx[KEY]['credit'] = 0; list(tx.items('cart/')); tx.item(KEY)",
+        "tx.delete(KEY); tx.get(KEY, []).append('milk')",
+        "tx[KEY]['credit'] = 0; tx['order'] = tx[KEY]['cart']",
+        "tx[KEY]['last'] = tx['order'] = {'n': 1}",
+        "tx['order'] = tx[KEY]['cart'].pop()",
+        "tx.enqueue(db.queue('next'), tx[KEY]); tx[KEY]['credit'] = 0",
+        "tx[KEY]['credit'] = 0; tx['other'] = tx[KEY]; tx.delete('other')",
+    ],
+)
+def test_a_change_after_a_read_fails_with_its_key(client, code):
+    client[KEY] = USER
+    assert_fails(client, code)
+    assert dict(client.items()) == {KEY: USER}
+
+
+@pytest.mark.parametrize("code", ["tx.get(KEY, []).append('milk')", "tx.get(KEY, Counter())['ada'] += 1"])
+def test_a_change_to_the_default_of_a_missing_key_fails(client, code):
+    assert_fails(client, code)
+
+
+@pytest.mark.parametrize(
+    ("code", "stored"),
+    [
+        ("u = tx[KEY]; u['n'] = 1; tx[KEY] = u", {KEY: {"n": 1}}),
+        ("u = tx[KEY]; u['n'] = 1; tx[KEY] = dict(u)", {KEY: {"n": 1}}),
+        ("tx[KEY] |= {'n': 1}", {KEY: {"n": 1}}),
+        ("u = tx[KEY]; tx[KEY] = {}; u['n'] = 1", {KEY: {}}),
+        ("u = tx[KEY]; u['n'] = 1; u['n'] = 0", {KEY: {"n": 0}}),
+        ("u = tx[KEY]; u['n'] = 1; tx['a'] = u", {KEY: {"n": 0}, "a": {"n": 1}}),
+        ("u = tx[KEY]; u['n'] = 1; tx['a'] = {'old': [u]}", {KEY: {"n": 0}, "a": {"old": [{"n": 1}]}}),
+        ("u = tx[KEY]; u['n'] = 1; tx.enqueue(db.queue('next'), u)", {KEY: {"n": 0}}),
+        ("u = tx[KEY]\nfor k in 'ab': tx[k] = u; u['n'] += 1", {KEY: {"n": 0}, "a": {"n": 0}, "b": {"n": 1}}),
+        ("tx.pop(KEY).clear()", {}),
+        ("tx[KEY].clear(); del tx[KEY]", {}),
+        ("u = tx[KEY] = []; u.append(1); del tx[KEY]", {}),
+        ("u = tx[KEY] = []; tx[KEY]; u.append(1); tx[KEY] = list(u)", {KEY: [1]}),
+        ("tx.pop('a', []).append(1); tx.get('a', [object()]); tx.get('a', set()).add(1)", {KEY: {"n": 0}}),
+        ("a = tx.get('a', []); a.append(1); tx['a'] = a", {KEY: {"n": 0}, "a": [1]}),
+    ],
+)
+def test_a_changed_value_is_spared_if_no_change_is_lost(client, code, stored):
+    client[KEY] = {"n": 0}
+    run(client, code)
+    assert {key: value for key, value in client.items() if not key.startswith("ddb/")} == stored
 
 
 @pytest.mark.slow
@@ -94,9 +165,8 @@ def test_appending_to_a_list_after_put_warns_that_the_change_was_not_stored(clie
         "db['n'] = 0\nwith db.view('n') as view: tx.put(KEY, view)",
     ],
 )
-def test_reusing_a_value_after_put_does_not_warn_if_no_change_is_lost(client, caplog, how, code):
+def test_reusing_a_value_after_put_works_if_no_change_is_lost(client, how, code):
     assert run(client, code, how) == {"n": 0}
-    assert caplog.messages == []
 
 
 @pytest.mark.parametrize(
@@ -122,21 +192,12 @@ def test_reusing_a_value_after_put_does_not_warn_if_no_change_is_lost(client, ca
         ("Guarded()", "tx[KEY]['a'] = 1", {"a": 1}),
     ],
 )
-def test_a_value_read_back_in_a_transaction_keeps_its_class_and_its_mutations_are_stored(
-    client, caplog, value, use, stored
-):
+def test_a_value_read_back_in_a_transaction_keeps_its_class_and_its_mutations_are_stored(client, value, use, stored):
     assert run(client, f"import http, types; v = tx[KEY] = {value}\n{use}\nassert v == {value}") == stored
-    assert caplog.messages == []
 
 
-def test_overwriting_a_mutated_copy_with_the_original_value_logs_a_warning(client, caplog):
-    assert run(client, "items = tx[KEY] = []; tx[KEY].append('milk'); tx[KEY] = items") == []
-    assert len(caplog.messages) == 1
-
-
-def test_an_original_that_is_read_back_changed_and_put_again_gets_no_warning(client, caplog):
+def test_an_original_that_is_read_back_changed_and_put_again_is_stored(client):
     assert run(client, "v = []\nfor n in range(50): v.append(n); tx[KEY] = v; assert tx[KEY] == v") == [*range(50)]
-    assert caplog.messages == []
 
 
 class Proxy(dict):
@@ -155,17 +216,19 @@ def test_a_put_in_a_transaction_or_task_stores_the_same_value_as_a_plain_put(cli
         assert repr(run(client, f"tx.put(KEY, [VALUES[{number}]])", how)) == repr(client["plain"])
 
 
-def test_the_asyncio_client_also_copies_values_and_warns_about_later_mutations(client, caplog):
-    async def work(tx):
-        tx.put("counts", collections.Counter())
-        (await tx.get("counts"))["ada"] += 1
-        tx.put(KEY, items := [])
-        items.append("milk")
+def test_the_asyncio_client_also_copies_values_and_refuses_to_lose_a_change(client):
+    async def count(tx):
+        tx.put(KEY, collections.Counter())
+        (await tx.get(KEY))["ada"] += 1
+
+    async def recount(tx):
+        (await tx.get(KEY))["ada"] += 1
 
     async def main():
         async with ddb.aio.connect(client.servers, timeout_s=60) as db:
-            await db.transact(work)
+            await db.transact(count)
+            with pytest.raises(ddb.BadRequest, match="changed after it was read"):
+                await db.transact(recount)
 
     asyncio.run(main())
-    assert dict(client.items()) == {"counts": {"ada": 1}, KEY: []}
-    assert f"{__file__}:{work.__code__.co_firstlineno + 3}: " in caplog.text
+    assert dict(client.items()) == {KEY: {"ada": 1}}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import inspect
 import math
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +16,7 @@ import ddb.aio
 from ddb import errors
 from ddb.client.generated.client import Client
 from ddb.client.generated.transactions import Attempt
-from tests.support.either_client import client_of
+from tests.support.either_client import Program, client_of
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import Cluster
 from tests.support.simulated_tests import Observed, simulated
@@ -199,14 +199,16 @@ async def test_an_asyncio_transaction_can_delete_and_recreate_keys(sim: Observed
 
 def test_a_concurrent_change_to_a_key_read_with_tx_item_retries_the_transaction(db: Client) -> None:
     attempts = []
-    for attempt in db.transaction():
-        with attempt as tx:
-            tx.put("k", "mine")
-            attempts.append((tx, tx.item("k")))
-            if len(attempts) == 1:
-                db.put("k", "theirs")
-    (overtaken, absent), (_, theirs) = attempts
-    assert absent is None and theirs and theirs.value == "theirs" and theirs.rev < tx.commit_rev
+
+    def write(tx: Attempt) -> None:
+        tx.put("k", "mine")
+        attempts.append((tx, tx.item("k")))
+        if len(attempts) == 1:
+            db.put("k", "theirs")
+
+    db.transact(write)
+    (overtaken, absent), (tx, theirs) = attempts
+    assert absent is None and theirs is not None and theirs.value == "theirs" and theirs.rev < tx.commit_rev
     with pytest.raises(errors.BadRequest, match="not committed"):
         _ = overtaken.commit_rev
 
@@ -237,28 +239,142 @@ def test_the_blocking_client_refuses_a_coroutine_instead_of_writing_nothing(clie
         client.transact(write)
 
 
+def test_a_generator_that_would_use_the_transaction_after_its_end_is_refused(client):
+    def write(tx):
+        tx.put("city", "Oslo")
+        yield
+
+    for function in (write, lambda tx: write(tx), lambda tx: tx.items("a/"), lambda tx: (tx[key] for key in "ab")):
+        with pytest.raises(errors.BadRequest, match="returned a generator"):
+            client.transact(function)
+    late = client.transact(lambda tx: (value for _, value in tx.items("a/")))
+    with pytest.raises(errors.BadRequest, match="has ended"):
+        next(late)
+    assert list(client.transact(lambda tx: (value for value in [tx.get("a", 1)]))) == [1]
+
+
+@pytest.mark.parametrize("module", [ddb, ddb.aio])
+def test_a_client_has_the_defaults_of_connect(module):
+    client, connect = (inspect.signature(one).parameters.values() for one in (module.Client, module.connect))
+    assert {one.name: one.default for one in client} == {one.name: one.default for one in connect}
+    made = module.Client("127.0.0.1:1", unreachable_s=None)
+    assert made._cluster.unreachable_s == module.connect("127.0.0.1:1")._cluster.unreachable_s
+
+
 # Conflicts
 
 
-def test_breaking_out_of_a_transaction_loop_after_a_conflict_logs_a_warning(
-    server: FakeServer, caplog: pytest.LogCaptureFixture
+def reading(do: Program, keys: str, then: Callable[[], object]) -> Callable[[Any], Any]:
+    """A function for `transact` that reads each of the one-letter `keys`, and returns what `then` returns."""
+
+    def blocking(tx: Any) -> object:
+        for key in keys:
+            tx.get(key)
+        return then()
+
+    async def waiting(tx: Any) -> object:
+        for key in keys:
+            await tx.get(key)
+        return then()
+
+    return blocking if do.module is ddb else waiting
+
+
+def answer(server: FakeServer, *checks: bool | str) -> None:
+    """Let `server` find no key. Its transactions succeed or not, or fail with an error code, as `checks` say."""
+    left = iter(checks)
+
+    def reply(request: dict[str, Any]) -> dict[str, Any]:
+        check = next(left) if request["op"] == "txn" else True
+        done = {"ok": True, "found": False, "succeeded": check, "results": [], "rev": 1}
+        return failure(check) if isinstance(check, str) else done
+
+    server.answer = reply
+
+
+@simulated()
+async def test_an_exception_that_stale_reads_have_caused_does_not_reach_the_caller(sim: Observed) -> None:
+    db, totals = sim.connect(), []
+    await db.update({"a": 0, "b": 100})
+
+    async def audit(tx: Any) -> None:
+        first = await tx.get("a")
+        if not totals:
+            await db.update({"a": 100, "b": 0})
+        totals.append(first + await tx.get("b"))
+        tx.put(f"audit/{len(totals)}", True)
+        assert totals[-1] == 100
+
+    await db.transact(audit)
+    assert totals == [0, 100] and [key async for key in db.keys("audit/")] == ["audit/2"]
+
+
+def test_an_exception_is_passed_on_once_its_reads_are_valid(do: Program, server: FakeServer) -> None:
+    answer(server, False, True)
+    with pytest.raises(ZeroDivisionError):
+        do(do.connect(server.address, discover=False).transact(reading(do, "a", lambda: 1 / 0)))
+    assert server.ops == ["get", "txn"] * 2
+
+
+@pytest.mark.parametrize(("keys", "raised"), [("a", ZeroDivisionError), ("ab", errors.Unreachable)])
+def test_an_exception_whose_reads_cannot_be_checked_is_passed_on_only_after_a_single_read(
+    do: Program, server: FakeServer, keys: str, raised: type[Exception]
 ) -> None:
-    server.answer = lambda r: {"ok": True, "found": False, "key": "k", "succeeded": False, "results": [], "rev": 1}
-    with client_of(server) as db:
-        for attempt in db.transaction():
-            with attempt as tx:
-                tx["k"] = tx.get("k", 0) + 1
-            break
-    assert "it did nothing" in caplog.text and server.ops == ["get", "txn"]
+    answer(server, "timeout")
+    with pytest.raises(raised, match=r"by zero|raised ZeroDivisionError.* Nothing was written"):
+        do(do.connect(server.address, discover=False).transact(reading(do, keys, lambda: 1 / 0)))
 
 
-def test_a_transaction_whose_error_is_caught_within_the_loop_does_not_count_as_committed(server: FakeServer) -> None:
-    server.answer = lambda request: failure("internal")
-    with client_of(server) as db, pytest.raises(errors.BadRequest, match="to its end"):
-        for attempt in db.transaction():
-            with contextlib.suppress(errors.Internal), attempt as tx:
-                tx.put("k", 1)
-    assert server.ops == ["txn"] and attempt.committed is None
+@pytest.mark.parametrize(
+    "error",
+    [KeyboardInterrupt(), SystemExit(), asyncio.CancelledError(), errors.LockLost(""), errors.OutcomeUnknown("")],
+    ids=repr,
+)
+def test_interrupts_lost_locks_and_unknown_outcomes_are_never_retried(server: FakeServer, error: BaseException) -> None:
+    def work(tx: Attempt) -> None:
+        tx.get("a")
+        raise error
+
+    answer(server, False)
+    with client_of(server) as db, pytest.raises(type(error)):
+        db.transact(work)
+    assert server.ops == ["get"]
+
+
+@pytest.mark.parametrize("then", [lambda: None, lambda: 1 / 0], ids=["returns", "raises"])
+def test_a_transaction_whose_time_runs_out_in_a_read_after_a_conflict_raises_conflict(
+    do: Program, server: FakeServer, monkeypatch: pytest.MonkeyPatch, then: Callable[[], object]
+) -> None:
+    each_request_takes(100, server, monkeypatch)
+    answer(server, False)
+    with pytest.raises(errors.Conflict) as caught:
+        do(do.connect(server.address, discover=False).transact(reading(do, "abc", then), timeout_s=550))
+    assert isinstance(caught.value.__cause__, errors.Unreachable)
+
+
+def test_a_commit_that_times_out_after_a_conflict_has_an_unknown_outcome(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    each_request_takes(100, server, monkeypatch)
+    answer(server, False, "timeout")
+    with client_of(server) as db, pytest.raises(errors.Timeout) as caught:
+        db.transact(lambda tx: tx.put("k", tx.get("k")), timeout_s=390)
+    assert not caught.value.definite
+
+
+@simulated()
+async def test_an_outage_that_ends_a_transaction_early_is_not_called_a_conflict(sim: Observed) -> None:
+    db = sim.connect(timeout_s=60, unreachable_s=1)
+    await db.put("a", 0)
+
+    async def work(tx: Any) -> None:
+        if "txn" in sim.ops:
+            sim.kill(sim.leader, restart_s=100)
+        await tx.get("a")
+        await db.incr("a")
+
+    with pytest.raises(errors.Unreachable):
+        await db.transact(work)
 
 
 def test_a_transaction_that_keeps_conflicting_times_out_with_a_definite_error(

@@ -64,9 +64,6 @@ def main() -> int:
         with db.pipeline() as pipe:
             visits = pipe.incr("visits")
         value: int = visits.result.value
-        for attempt in db.transaction():
-            with attempt as tx:
-                tx["left"] = tx.get("left", 3) - 1
         left: int = db.transact(lambda tx: int(tx["left"]))
         with db.lease(10) as lease:
             db.put("here", 1, lease=lease)

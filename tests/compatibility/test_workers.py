@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+import ddb
 from tests.support import releases, upgrading
 from tests.support.harness import Cluster, wait
 from tests.support.processes import environment
@@ -42,3 +43,16 @@ def test_workers_of_both_releases_share_a_queue_in_a_mixed_cluster(tmp_path):
         runs = [int(line) for name in ("old", "new") for line in (tmp_path / name).read_text().split()]
         assert sorted(runs) == sorted(good + 2 * bad) and [item.number for item in queue.failed()] == bad
         upgrading.agreed(cluster)
+
+
+@pytest.mark.slow
+def test_an_item_fails_without_a_retry_on_a_node_of_the_previous_release(tmp_path):
+    cluster = Cluster(tmp_path, 1)
+    releases.install(releases.PREVIOUS, *cluster.nodes)
+    with cluster:
+        queue = cluster.client(timeout_s=HANG_S).queue(NAME)
+        queue.put([b"\xff"])
+        with pytest.raises(ddb.BadRequest, match="changed after"), queue.take(0, 600) as task:
+            task.put("k", task.value)
+            task.value.clear()
+        assert [(item.value, item.attempts) for item in queue.failed()] == [([b"\xff"], 1)] and not queue.size()

@@ -51,7 +51,7 @@ METHODS = {
     "ddb.connect": "ddb.connect",
     "ddb.start_node": "ddb.start_node",
     "db.semaph": "Client.semaphore",
-    "db.transacton": "Client.transaction",
+    "db.transct": "Client.transact",
     "LockLost": "ddb.LockLost",
     "view.age_s": "View.age_s",
 }

@@ -8,7 +8,7 @@ from ddb.client.aio.pipelines import Later, Pipeline
 from ddb.client.aio.queues.queues import Counter, Queue, Task
 from ddb.client.aio.replicated.replicated import Replicated
 from ddb.client.aio.sessions.sessions import Session
-from ddb.client.aio.transactions import Attempt, Attempts
+from ddb.client.aio.transactions import Attempt
 from ddb.client.aio.views.view import View
 from ddb.client.aio.watch import Watch
 from ddb.client.recipe_keys import Leader
@@ -53,7 +53,6 @@ from ddb.errors import (
 
 __all__ = [
     "Attempt",
-    "Attempts",
     "BadRequest",
     "Barrier",
     "Change",

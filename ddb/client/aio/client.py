@@ -9,7 +9,6 @@ Invariants:
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any, Final
@@ -21,7 +20,7 @@ from ddb.client.aio.locks.once import Once
 from ddb.client.aio.pipelines import Pipeline
 from ddb.client.aio.queues.queues import Counter, Queue
 from ddb.client.aio.replicated.replicated import Replicated
-from ddb.client.aio.transactions import Attempt, Attempts
+from ddb.client.aio.transactions import Attempt, transact
 from ddb.client.aio.views.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
@@ -30,7 +29,6 @@ from ddb.client.runtime.aio import opening
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.servers import ClusterView, new_cluster_view
 from ddb.client.transport.timeouts import SECONDS_MAX, seconds
-from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
 
 TIMEOUT_S: Final = 5.0  #: The default `timeout_s` of `connect`.
@@ -67,8 +65,6 @@ def connect(
     ...     (await other.put("city", "Oslo")).applied
     True
     """
-    if unreachable_s is None:
-        unreachable_s = SECONDS_MAX
     return Client(
         servers,
         timeout_s,
@@ -93,13 +89,13 @@ class Client(Core):
     @explains_keywords
     def __init__(
         self,
-        servers: str | Sequence[str] | ClusterView | None,
+        servers: str | Sequence[str] | ClusterView | None = None,
         timeout_s: float = TIMEOUT_S,
         *,
         registry: str | None = None,
         credentials: str | PathLike[str] | Credentials | None = None,
         discover: bool = True,
-        unreachable_s: float = TIMEOUT_S,
+        unreachable_s: float | None = None,
         exactly_once: bool = False,
         fail_fast: bool = False,
     ) -> None:
@@ -108,9 +104,8 @@ class Client(Core):
         if isinstance(servers, ClusterView):
             cluster = servers
         else:
-            cluster = new_cluster_view(
-                servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s")
-            )
+            unreachable_s = SECONDS_MAX if unreachable_s is None else seconds(unreachable_s, "unreachable_s")
+            cluster = new_cluster_view(servers, registry, credentials, discover, unreachable_s)
         super().__init__(Connections(cluster, timeout_s), exactly_once, fail_fast)
 
     # ------------------------------------------------- several at a time
@@ -130,25 +125,11 @@ class Client(Core):
         """
         return Pipeline(self, timeout_s)
 
-    def transaction(self, *, timeout_s: float | None = None) -> Attempts:
-        """The loop form of `transact`, which yields one `Attempt` per try.
-
-        Don't exit the loop with `break` or `return`.
-
-        >>> _ = await db.put("left", 3)
-        >>> async for attempt in db.transaction():
-        ...     async with attempt as tx:
-        ...         tx.put("left", await tx.get("left") - 1)
-        >>> (await db.get("left")).value
-        2
-        """
-        return Attempts(self, self.timeout_s if timeout_s is None else timeout_s)
-
     async def transact[T](self, function: Callable[[Attempt], Awaitable[T]], *, timeout_s: float | None = None) -> T:
         """Run `function` as a transaction and return its result.
 
-        The function receives an `Attempt` and is retried if another client changes the data it read. Raises `Conflict`
-        if no attempt commits within `timeout_s`.
+        The function receives an `Attempt` and is retried if another client changes the data it read, even if it has
+        raised an exception. Raises `Conflict` if time runs out after a conflict.
 
         >>> async def draw(tx):
         ...     left = await tx.get("left", 3) - 1
@@ -157,16 +138,7 @@ class Client(Core):
         >>> await db.transact(draw), await db.transact(draw)
         (2, 1)
         """
-        async for attempt in self.transaction(timeout_s=timeout_s):
-            async with attempt as tx:
-                done = await function(tx)
-                if inspect.iscoroutine(done):
-                    done.close()
-                    raise BadRequest(
-                        "The function returned a coroutine, so nothing was written. Use the ddb.aio client and await "
-                        "every coroutine."
-                    )
-        return done
+        return await transact(self, function, self.timeout_s if timeout_s is None else timeout_s)
 
     # ------------------------------------------------------ a local copy
 

@@ -11,7 +11,7 @@ from ddb.client.generated.pipelines import Later, Pipeline
 from ddb.client.generated.queues.queues import Counter, Queue, Task
 from ddb.client.generated.replicated.replicated import Replicated
 from ddb.client.generated.sessions.sessions import Session
-from ddb.client.generated.transactions import Attempt, Attempts
+from ddb.client.generated.transactions import Attempt
 from ddb.client.generated.views.view import View
 from ddb.client.generated.watch import Watch
 from ddb.client.recipe_keys import Leader
@@ -56,7 +56,6 @@ from ddb.errors import (
 
 __all__ = [
     "Attempt",
-    "Attempts",
     "BadRequest",
     "Barrier",
     "Change",

@@ -10,15 +10,16 @@ they are not, the attempt is repeated after a random pause that grows.
 Invariants:
 - A committed transaction appears to happen at a single instant.
 - It sees its own writes. Nobody else sees them before the commit.
+- An attempt's reads may contradict each other, so its result or exception counts only if they are unchanged at its end.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
+import inspect
 import random
-from collections.abc import Generator, Iterator, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Callable, Iterator
+from typing import Any, Final, NamedTuple
 
 from ddb.client import deferred, requests
 from ddb.client.generated.core import Core
@@ -28,30 +29,30 @@ from ddb.client.requests import Condition, HasId
 from ddb.client.results import Item, TxnResult
 from ddb.client.retrying import is_transient
 from ddb.client.runtime.threads import Subscripts, sleep
-from ddb.client.transport.timeouts import seconds
-from ddb.errors import BadRequest, Conflict, DdbError, TooLarge
+from ddb.client.transport.timeouts import BACKOFF_MAX_S, seconds
+from ddb.errors import BadRequest, Conflict, DdbError, LockLost, TooLarge, Unreachable
 from ddb.protocol.queue_keys import PRIORITY
 from ddb.util import real_time as time
 from ddb.util.plural import plural
-
-_log = logging.getLogger("ddb.client")
 
 # After its first conflict, a transaction is retried at once. Later retries wait a random time, whose upper bound starts
 # at PAUSE_FIRST_S and doubles up to PAUSE_MAX_S.
 PAUSE_FIRST_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.25
+CONFLICTED: Final = "The transaction conflicted with other writes, and ran out of time. Nothing was written."
 MISSING: Final = object()
 """Stands for the value of a key that is not there."""
 
 
 @explains_keywords
 class Attempt(Subscripts):
-    """One attempt at a transaction, used in a `with` block. It tracks reads and buffers writes. On exit, it
-    commits unless another client has changed the data it read."""
+    """One attempt at a transaction, which `Client.transact` passes to your function. It tracks reads and buffers
+    writes."""
 
     def __init__(self, db: Core, deadline_at: float) -> None:
-        self.committed: TxnResult | None = None  #: The result of the commit, or None until the block exits.
+        self.committed: TxnResult | None = None  #: The result of the commit, or None before it.
         self._db = db
+        self._has_ended = False
         self._deadline_at = deadline_at
         self._allowed_s = self._left_s()
         self._reads: list[Condition] = []
@@ -68,25 +69,29 @@ class Attempt(Subscripts):
         if key not in self._values:
             self.item(key)
         value = self._value(key)
-        return default if value is MISSING else value
+        if value is not MISSING:
+            return value
+        self._originals.note_reads({key: default})
+        return default
 
     def item(self, key: str) -> Item | None:
         """Return the `Item` for `key` as first read by this attempt, or None if there is no such key. The attempt's own
         writes are not visible, since they have no revision yet.
 
         >>> rev = db.put("city", "Oslo").rev
-        >>> for attempt in db.transaction():
-        ...     with attempt as tx:
-        ...         tx.put("city", "Rome")
-        ...         before = tx.item("city")
+        >>> def move(tx):
+        ...     tx.put("city", "Rome")
+        ...     return tx.item("city")
+        >>> before = db.transact(move)
         >>> before.value, before.rev == rev
         ('Oslo', True)
         """
         if key not in self._items and not self._knows(key):
+            self._check_open()
             with self._explaining():
                 item = self._db.get(key, timeout_s=self._left_s())
             self._reads.append({"key": key, "rev": item.rev if item is not None else 0})
-            self._remember(key, item)
+            self._remember({key: item})
         return self._items.get(key)
 
     def items(self, prefix: str) -> Iterator[tuple[str, Any]]:
@@ -94,22 +99,22 @@ class Attempt(Subscripts):
         changes or deletes any of them. A transaction can read up to 20 prefixes.
 
         >>> db.update({"seat/1": "Ada", "seat/2": "Bob"})
-        >>> for attempt in db.transaction():
-        ...     with attempt as tx:
-        ...         tx.put("here", [name for _, name in tx.items("seat/")])
+        >>> def list_names(tx):
+        ...     tx.put("here", [name for _, name in tx.items("seat/")])
+        >>> db.transact(list_names)
         >>> db.get("here").value
         ['Ada', 'Bob']
         """
         if not self._knows(prefix):
+            self._check_open()
             with self._explaining():
                 items, rev = self._db._read(prefix, self._left_s())
             self._reads += [{"prefix": prefix, "op": "<", "rev": rev + 1}, {"prefix": prefix, "count": len(items)}]
             self._ranges.append(prefix)
-            for item in items:
-                self._remember(item.key, item)
+            self._remember({item.key: item for item in items})
         for key in sorted(key for key in self._values if key.startswith(prefix)):
-            if self._values[key] is not MISSING:
-                yield key, self._value(key)
+            if (value := self._value(key) if key in self._writes else self._values[key]) is not MISSING:
+                yield key, value
 
     def put(
         self,
@@ -122,16 +127,16 @@ class Attempt(Subscripts):
         anew: bool = False,
     ) -> None:
         """Set `key` on commit. See `Client.put` for `lease`, `ttl_s` and `keep_ttl`. The value is validated and copied
-        immediately; modifying the original afterwards logs a warning on commit.
+        immediately; modifying the original afterwards fails the transaction, unless you put it again.
 
         Only the last write to each key is sent, so `delete` followed by `put` is just a `put`. Pass `anew` to delete
         and recreate the key: `created` and `version` are reset, and watchers see both changes. `keep_ttl` preserves the
-        expiry set by an earlier `put` in this block; `delete` clears it.
+        expiry set by an earlier `put` in this attempt; `delete` clears it.
 
-        >>> for attempt in db.transaction():
-        ...     with attempt as tx:
-        ...         tx.put("city", "Oslo")
-        ...         tx.get("city"), db.get("city")
+        >>> def move(tx):
+        ...     tx.put("city", "Oslo")
+        ...     return tx.get("city"), db.get("city")
+        >>> db.transact(move)
         ('Oslo', None)
         """
         end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
@@ -147,10 +152,10 @@ class Attempt(Subscripts):
         """Add `value` to `queue` as part of the commit. Accepts the same options as `Queue.put`, which would add a
         duplicate on every retry.
 
-        >>> for attempt in db.transaction():
-        ...     with attempt as tx:
-        ...         tx.put("order/1", "paid")
-        ...         tx.enqueue(db.queue("parcels"), "order/1")
+        >>> def pay(tx):
+        ...     tx.put("order/1", "paid")
+        ...     tx.enqueue(db.queue("parcels"), "order/1")
+        >>> db.transact(pay)
         >>> db.queue("parcels").get()
         'order/1'
         """
@@ -160,10 +165,8 @@ class Attempt(Subscripts):
     def pop(self, key: str, default: Any = None) -> Any:
         """Delete `key` on commit. Returns its value, or `default` if there is no such key.
 
-        >>> for attempt in db.transaction():
-        ...     with attempt as tx:
-        ...         print(tx.pop("city", "none"))
-        none
+        >>> db.transact(lambda tx: tx.pop("city", "none"))
+        'none'
         """
         value = self.get(key, MISSING)
         if value is MISSING:
@@ -172,11 +175,9 @@ class Attempt(Subscripts):
         return value
 
     def succeeded(self) -> bool:
-        """Return True if this attempt committed. Raises `BadRequest` if its block has not completed."""
+        """Return True if this attempt committed. Raises `BadRequest` if it has not reached its commit."""
         if self.committed is None:
-            raise BadRequest(
-                "Each attempt needs a `with` block that runs to its end. Catch exceptions outside the loop."
-            )
+            raise BadRequest("This attempt has not reached its commit. Call `succeeded` after `transact` returns.")
         return self.committed.succeeded
 
     @property
@@ -205,10 +206,12 @@ class Attempt(Subscripts):
             self._values[key] = write["value"] = self._originals.read_back(key, write["value"])
         return self._values.get(key, MISSING)
 
-    def _remember(self, key: str, item: Item | None) -> None:
-        """Record that `item` was read. This never replaces an earlier read or write of `key`."""
-        self._items.setdefault(key, item)
-        self._values.setdefault(key, item.value if item is not None else MISSING)
+    def _remember(self, items: dict[str, Item | None]) -> None:
+        """Record that `items` were read. This never replaces an earlier read or write of a key."""
+        self._items.update({key: item for key, item in items.items() if key not in self._items})
+        new = {key: MISSING if item is None else item.value for key, item in items.items() if key not in self._values}
+        self._values.update(new)
+        self._originals.note_reads(new)
 
     @contextlib.contextmanager
     def _explaining(self) -> Iterator[None]:
@@ -235,13 +238,13 @@ class Attempt(Subscripts):
             raise
 
     def _check_open(self) -> None:
-        if self.committed is not None:
-            raise BadRequest("This transaction has ended. Writes must be made inside its block.")
+        if self._has_ended:
+            raise BadRequest("This transaction has ended. Read and write before its function returns.")
 
     def _write(self, request: dict[str, Any], anew: bool = False) -> None:
         self._check_open()
         write = deferred.checked_write(request)
-        self._originals.note(write["key"], request.get("value"), write.get("value"))
+        self._originals.note_write(write, request.get("value"))
         earlier = self._writes.get(write["key"])
         if earlier is not None and "keep_ttl" in write and not anew:
             # The earlier write is never sent, so the cluster would keep the end that the key had before that write.
@@ -258,74 +261,85 @@ class Attempt(Subscripts):
     def _left_s(self) -> float:
         return max(self._deadline_at - time.monotonic(), 0.0)
 
-    def __enter__(self) -> Attempt:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is not None:
-            return
-        self._originals.warn_of_changes()
-        committed = TxnResult(True, (), 0)
+    def _run[T](self, function: Callable[[Attempt], T]) -> T | _Stale:
+        """Call `function`, and commit. Returns its result, unless its reads were stale."""
+        try:
+            try:
+                result = function(self)
+            finally:
+                self._has_ended = True
+            self._refuse_lazy(result)
+            self._originals.check()
+        except Exception as error:
+            if isinstance(error, LockLost) or is_transient(error) or self._are_reads_valid(error):
+                raise
+            return _Stale(error)
         writes = [*self._anew.values(), *self._writes.values(), *self._enqueued.operations]
         if self._reads or writes:
             with self._explaining():
-                committed = self._db.txn(self._reads, writes, timeout_s=self._left_s())
-        self.committed = committed
+                self.committed = self._db.txn(self._reads, writes, timeout_s=self._left_s())
+        else:
+            self.committed = TxnResult(True, (), 0)
+        return result if self.committed.succeeded else _Stale(None)
 
-
-class Attempts:
-    """An iterator of `Attempt` objects, returned by `Client.transaction`. Each loop over it is a separate
-    transaction."""
-
-    def __init__(self, db: Core, timeout_s: float) -> None:
-        self._db = db
-        self._timeout_s = timeout_s
-        self._latest = _attempts(db, timeout_s)
-
-    def __iter__(self) -> Iterator[Attempt]:
-        """Start a new transaction and iterate over its attempts."""
-        self._latest = _attempts(self._db, self._timeout_s)
-        return self._latest
-
-    def __next__(self) -> Attempt:
-        return next(self._latest)
-
-    def close(self) -> None:
-        """Stop retrying the current transaction."""
-        self._latest.close()
-
-    if not TYPE_CHECKING:  # so that type checkers still report this mistake
-
-        def __enter__(self, *_: object) -> None:
-            raise TypeError(
-                "A transaction may have to run again after a conflict, so it needs a loop:\n"
-                "    for attempt in db.transaction():\n"
-                "        with attempt as tx:\n"
-                "            tx.put(KEY, VALUE)"
+    def _refuse_lazy(self, result: object) -> None:
+        """Raise BadRequest if the function's `result` is code that would only run after the commit."""
+        if inspect.iscoroutine(result):
+            result.close()
+            raise BadRequest(
+                "The function returned a coroutine, so nothing was written. The blocking client needs a plain `def`. "
+                "With ddb.aio, an `await` is missing."
+            )
+        frame = result.gi_frame if inspect.isgenerator(result) else None
+        frame = result.ag_frame if inspect.isasyncgen(result) else frame
+        if frame is not None and any(variable is self for variable in frame.f_locals.values()):
+            raise BadRequest(
+                "The function returned a generator that uses the transaction, so nothing was written. Return a list."
             )
 
-        __exit__ = __enter__
+    def _are_reads_valid(self, error: Exception) -> bool:
+        """Whether the function has raised `error` on data that the cluster really had."""
+        try:
+            with self._explaining():
+                return not self._reads or self._db.txn(self._reads, timeout_s=self._left_s()).succeeded
+        except DdbError as failure:
+            if len(self._reads) == 1:  # a single read can't contradict itself
+                return True
+            kind = type(failure) if failure.definite else Unreachable  # the check has no outcome that could be unknown
+            reason = failure.message if failure.definite else "The cluster did not answer."
+            raise kind(
+                f"The function raised {type(error).__name__}, perhaps because its reads were stale, and checking them "
+                f"failed. Nothing was written. {reason}"
+            ) from error
 
 
-def _attempts(db: Core, timeout_s: float) -> Generator[Attempt]:
-    """Attempts at a transaction, until one is committed. Raises Conflict after `timeout_s`."""
+class _Stale(NamedTuple):
+    """The outcome of an attempt that met a conflict, with the `error` that its function has raised, if any."""
+
+    error: Exception | None
+
+
+def transact[T](db: Core, function: Callable[[Attempt], T], timeout_s: float) -> T:
+    """Run attempts until one commits, and return its result. Raises Conflict after `timeout_s`."""
     timeout_s = seconds(timeout_s, "timeout_s")
     deadline_at = time.monotonic() + timeout_s
+    # Don't begin an attempt in the last tenth of the time. Its commit could time out with an unknown outcome, whereas
+    # Conflict tells the program that nothing was written.
+    last_at = deadline_at - timeout_s / 10
     pause_s = 0.0
     while True:
-        attempt = Attempt(db, deadline_at)
         try:
-            yield attempt
-        except GeneratorExit:
-            if attempt.committed is not None and not attempt.committed:
-                _log.warning("a transaction conflicted and its loop exited before retrying, so it did nothing")
+            outcome = Attempt(db, deadline_at)._run(function)
+        except DdbError as error:
+            # A request gives up early if its next pause would last beyond the deadline.
+            is_out_of_time = error.retry and error.definite and time.monotonic() >= last_at - BACKOFF_MAX_S
+            if pause_s and is_out_of_time:  # earlier attempts have used up time, so the network may not be to blame
+                raise Conflict(CONFLICTED) from error
             raise
-        if attempt.succeeded():
-            return
+        if not isinstance(outcome, _Stale):
+            return outcome
         wait_s = random.uniform(0, pause_s)
-        # Don't begin an attempt in the last tenth of the time. Its commit could time out with an unknown outcome,
-        # whereas Conflict tells the program that nothing was written.
-        if time.monotonic() + wait_s >= deadline_at - timeout_s / 10:
-            raise Conflict("The transaction conflicted on every attempt. Nothing was written.")
+        if time.monotonic() + wait_s >= last_at:
+            raise Conflict(CONFLICTED) from outcome.error
         sleep(wait_s)
         pause_s = min(max(2 * pause_s, PAUSE_FIRST_S), PAUSE_MAX_S)

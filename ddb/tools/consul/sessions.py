@@ -133,10 +133,12 @@ class Sessions:
         session = str(uuid.uuid4())
         ttl_s = duration_ns(settings["TTL"] or "0") / SECOND_NS
         lease = await self._lease(2 * ttl_s) if ttl_s else None
-        async for attempt in self._db.transaction():
-            async with attempt as tx:
-                tx.put(ALIVE + session, lease, lease=lease)
-                tx.put(SESSION + session, settings)
+
+        async def write(tx: Attempt) -> None:
+            tx.put(ALIVE + session, lease, lease=lease)
+            tx.put(SESSION + session, settings)
+
+        await self._db.transact(write)
         return session
 
     async def renew(self, session: str) -> Item | None:

@@ -1,7 +1,7 @@
 """Writes and transactions. A PUT or DELETE of one key is a transaction with one operation.
 
 This module reads the keys, decides what Consul would do, and commits on the condition that nothing it read has changed.
-After a conflict it starts again (`Client.transaction`).
+After a conflict it starts again (`Client.transact`).
 
 Invariants:
 - A refusal is always based on a value that was read, and writes nothing. Any failure of the cluster raises a DdbError
@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -232,9 +233,9 @@ async def _apply(entries: Entries, op: Operation) -> list[Entry]:
     return found if op.verb in GETS else [replace(entry, value=b"") for entry in found]
 
 
-async def _attempt(tx: Attempt, operations: Sequence[Operation]) -> list[Entry] | RolledBack:
-    """Run the `operations`, and return their results, or a RolledBack if any has failed. Raises TooLarge if the results
-    exceed RESULTS_MAX entries or RESULT_BYTES_MAX."""
+async def _attempt(operations: Sequence[Operation], tx: Attempt) -> tuple[Attempt, list[Entry]]:
+    """Run the `operations`, and return `tx` with their results. Raises RolledBack if any has failed, and TooLarge if
+    the results exceed RESULTS_MAX entries or RESULT_BYTES_MAX."""
     await asyncio.gather(*(tx.item(KV + key) for key in {op.key for op in operations}))  # prefetch all keys at once
     entries = Entries(tx)
     results: list[Entry] = []
@@ -252,9 +253,9 @@ async def _attempt(tx: Attempt, operations: Sequence[Operation]) -> list[Entry] 
             if size > RESULT_BYTES_MAX or len(results) > RESULTS_MAX:
                 raise TooLarge(f"It may return {RESULTS_MAX} entries, with {RESULT_BYTES_MAX} bytes in all.")
         if errors:
-            return RolledBack(errors)
+            raise RolledBack(errors)
     await entries.save()
-    return results
+    return tx, results
 
 
 def _committed(entry: Entry, rev: int) -> Entry:
@@ -278,16 +279,8 @@ class Transactions:
         if any(op.verb.endswith("-tree") for op in operations):
             keys.add("")  # all tree operations queue on this one key, because each may need much memory
         async with self._locked(keys, deadline):
-            async for attempt in self._db.transaction(timeout_s=max(deadline - clock(), 0.0)):
-                async with attempt as tx:
-                    outcome = await _attempt(tx, operations)
-                    if isinstance(outcome, RolledBack) and len(operations) == 1:
-                        # A single operation failed on a value that was really read, so no commit is needed. With
-                        # several operations, only the commit proves that their reads saw the same state.
-                        raise outcome
-        if isinstance(outcome, RolledBack):
-            raise outcome
-        return [_committed(entry, tx.commit_rev) for entry in outcome]
+            tx, results = await self._db.transact(partial(_attempt, operations), timeout_s=max(deadline - clock(), 0.0))
+        return [_committed(entry, tx.commit_rev) for entry in results]
 
     async def delete_tree(self, prefix: str) -> None:
         """Delete all keys with `prefix`, without reading them. This is atomic, unless they are too many for one

@@ -131,16 +131,57 @@ async def test_a_completion_that_is_refused_counts_as_a_failed_attempt(sim):
     assert "987654" in item.error and not isinstance(raised.value, errors.LockLost)
 
 
+@pytest.mark.parametrize("loss", [0, 0.3])
+@pytest.mark.parametrize("options", [{}, {"attempts_max": 5, "backoff_s": 1}])
+@simulated()
+async def test_a_worker_that_changes_a_value_after_its_put_fails_the_item_without_a_retry(sim, options, loss):
+    db = sim.connect(timeout_s=60)
+    queue, stop, runs = db.queue(NAME, **options), asyncio.Event(), []
+    bad = await queue.put(VALUE)
+    await queue.put("good")
+
+    async def work(task):
+        runs.append(task.number)
+        task.put(f"done/{task.number}", task.value)
+        if task.number == bad:
+            task.value.append("too late")
+
+    sim.loss = loss
+    worker = asyncio.create_task(queue.work(work, stop=stop))
+    await asyncio.sleep(60)
+    stop.set()
+    await worker
+    sim.loss = 0
+    (item,) = await queue.failed()
+    assert (item.number, item.value, item.attempts) == (bad, VALUE, 1) and f"'done/{bad}'" in item.error
+    assert runs == [bad, bad + 1] and [key async for key in db.keys("done/")] == [f"done/{bad + 1}"]
+    assert await queue.retry(bad) and await take_one(queue) == VALUE
+
+
+@simulated()
+async def test_an_item_that_was_dropped_meanwhile_does_not_come_back_as_a_failed_one(sim):
+    queue = sim.connect().queue(NAME)
+    number = await queue.put(VALUE)
+    with pytest.raises(errors.BadRequest, match="changed after"):
+        async with queue.take() as task:
+            task.put("k", task.value)
+            task.value.clear()
+            await queue.drop(number)
+    assert (await queue.failed(), await queue.size()) == ([], 0)
+
+
 @simulated()
 async def test_a_transaction_enqueues_once_though_it_has_conflicts(sim):
     db = sim.connect()
     queue = db.queue(NAME)
-    async for attempt in db.transaction():
-        async with attempt as tx:
-            seen = await tx.get("n", 0)
-            tx.enqueue(queue, [seen, VALUE])
-            if seen < 2:
-                await sim.operate(op="incr", key="n")
+
+    async def order(tx):
+        seen = await tx.get("n", 0)
+        tx.enqueue(queue, [seen, VALUE])
+        if seen < 2:
+            await sim.operate(op="incr", key="n")
+
+    await db.transact(order)
     assert (await queue.size(), await queue.get()) == (1, [2, VALUE])
 
 
@@ -212,11 +253,13 @@ def test_bad_options_are_refused_at_their_call(client):
                 queue.put(1, delay_s=bad)
             with pytest.raises(errors.BadRequest, match="delay_s"):
                 task.enqueue(queue, 1, delay_s=bad)
-        for attempt in client.transaction():
-            with attempt as tx:
-                for writer, bad in itertools.product((task, tx), ((NAME, 1), (queue, object()), (queue, "\ud800"))):
-                    with pytest.raises(errors.BadRequest):
-                        writer.enqueue(*bad)
+
+        def enqueue_wrongly(tx):
+            for writer, bad in itertools.product((task, tx), ((NAME, 1), (queue, object()), (queue, "\ud800"))):
+                with pytest.raises(errors.BadRequest):
+                    writer.enqueue(*bad)
+
+        client.transact(enqueue_wrongly)
         task.enqueue(queue, None)
     assert (queue.size(), queue.get(0)) == (1, None)
 

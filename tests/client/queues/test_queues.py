@@ -295,8 +295,7 @@ def test_an_invalid_write_in_a_task_is_rejected_immediately_rather_than_at_compl
         for key, value in (("when", date.today()), ("nan", [float("nan")]), ("", 1), (7, 1), ("half", "\ud800")):
             with pytest.raises(errors.BadRequest):
                 task.put(key, value)
-        task.put("done/list", result := [b"\xff"])
-        result.append(date.today())
+        task.put("done/list", [b"\xff"])
         task.put("done/large", "x" * 9_000_000)
         with pytest.raises(errors.TooLarge):
             task.put("done/larger", "x" * 9_000_000)

@@ -4,6 +4,7 @@
 |-------------------------------------------------|-----------------------------------|-------------------|
 | succeeds                                        | is completed                      | `queue_complete`  |
 | raises, is cancelled, or runs out of time       | has used an attempt               | `queue_give_back` |
+| changes a value after its `put`                 | fails without a retry             | `txn`             |
 | is cut short because its worker is told to stop | waits again, and loses no attempt | `queue_release`   |
 
 Invariants:
@@ -37,6 +38,7 @@ from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, DdbError, LockLost, SessionExpired
 from ddb.protocol.commands import NOTE_LENGTH_MAX, traceback_end
+from ddb.protocol.queue_keys import DEAD, INFO
 
 _log = logging.getLogger("ddb.client")
 FINISH_WRITES: Final = 2  # the transaction that completes an item needs at most this many operations for that
@@ -212,11 +214,15 @@ class Attempt:
         lease = claim.lease
         if lease.is_inherited:
             raise LockLost("This item was claimed by the parent process; a forked child can't complete it.")
-        self.writes.originals.warn_of_changes()
+        patience = self.patience or (lambda _, waited_s: self.ttl_s - waited_s)
+        try:
+            self.writes.originals.check()
+        except BadRequest as error:  # a retry would repeat the work, and meet the same bug
+            await self._set_aside(error, patience)
+            raise
         completion = queue.completion(claim.number, lease.id, writes)
         take = [following.build_take(lease)] if following is not None and not lease.lost else []
         self._completion = completion
-        patience = self.patience or (lambda _, waited_s: self.ttl_s - waited_s)
         outcome, *taken = await Insisting(self._db, patience).send(completion, *take)
         queue.check_claim(outcome)
         _reply(outcome)
@@ -228,6 +234,26 @@ class Attempt:
         else:
             queue.remember(was_empty=not following.read_take(lease, take[0], taken[0]))
         return not lease.last_requests
+
+    async def _set_aside(self, error: BadRequest, patience: Patience) -> None:
+        """Move the item to the failed ones, whatever attempts it has left. No command does that, so this makes the same
+        writes as the state machine. If they are refused, the attempt fails like any other."""
+        claim, prefix = self.claim, self._queue.prefix
+        key, dead = claim.item.key, prefix + DEAD + claim.place
+        # Read the value again, because the work may have changed its own copy.
+        (item,) = await Insisting(self._db, patience).send({"op": "get", "key": key})
+        if isinstance(item, DdbError) or not item["found"] or item["rev"] > claim.token:
+            return
+        unchanged = {key: item["rev"], claim.key: claim.token, dead: 0}
+        info = {"attempts": claim.attempt, "error": described(error)}
+        writes = [
+            {"op": "delete", "key": key},
+            {"op": "put", "key": dead, "value": item["value"]},
+            {"op": "put", "key": prefix + INFO + claim.place, "value": info},
+            {"op": "delete", "key": claim.key},
+        ]
+        conditions = [{"key": one, "rev": rev} for one, rev in unchanged.items()]
+        await Insisting(self._db, patience).send({"op": "txn", "if": conditions, "then": writes})
 
     def _not_completed(self, claim: Claim, error: BaseException) -> None:
         """The work has succeeded, but its completion has raised `error`."""

@@ -167,7 +167,7 @@ class Queue(ExactlyOnceRecipe):
         return await self._db.count(start=self.prefix + ITEM, end=folder_end(self.prefix + LATER))
 
     async def failed(self) -> list[FailedItem]:
-        """Return the items that reached `attempts_max`, sorted by number. They are kept until you call `retry`, `drop`
+        """Return the items that have no attempts left, sorted by number. They are kept until you call `retry`, `drop`
         or `clear`.
 
         >>> queue = db.queue("letters", attempts_max=1)
@@ -303,7 +303,7 @@ class Task:
         """Set `key` in the transaction that completes the item. See `Client.put` for the options.
 
         Raises `BadRequest` or `TooLarge` immediately if `value` can't be stored. The value is copied; modifying the
-        original afterwards logs a warning on completion.
+        original afterwards moves the item to `Queue.failed` without a retry, unless you put the value again.
         """
         end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
         self._attempt.writes.add({"op": "put", "key": key, "value": value, **end})

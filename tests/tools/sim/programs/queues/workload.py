@@ -91,15 +91,18 @@ class FailingWork(Workload):
         self._ordered.update(values)
         conflicts = self.run.rng.random() < 0.5
         counter = db.counter("stock")
-        async for attempt in db.transaction():
-            async with attempt as tx:
-                await tx.get(counter.key)
-                for value in values:
-                    tx.put(ORDERS + value, True)
-                    tx.enqueue(db.queue(JOBS), value, **options)
-                if conflicts:
-                    conflicts = False
-                    await counter.incr()
+
+        async def order(tx: aio.Attempt) -> None:
+            nonlocal conflicts
+            await tx.get(counter.key)
+            for value in values:
+                tx.put(ORDERS + value, True)
+                tx.enqueue(db.queue(JOBS), value, **options)
+            if conflicts:
+                conflicts = False
+                await counter.incr()
+
+        await db.transact(order)
 
     # --- the workers
 
