@@ -233,7 +233,7 @@ def _item(reply: Mapping[str, Any], value: Any) -> Item:
 
 def found_item(reply: Mapping[str, Any]) -> Item | None:
     """Read a reply to `get`."""
-    return _item(reply, from_wire(reply.get("value"))) if reply["found"] else None
+    return _item(reply, from_reply(reply.get("value"))) if reply["found"] else None
 
 
 def put_result(reply: Mapping[str, Any]) -> PutResult:

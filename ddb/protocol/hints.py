@@ -103,11 +103,16 @@ HINTS: Final = (
     Hint("getdel, del prev-kv", "To delete a key and get its value, use {}.", python="await db.pop(KEY)"),
     Hint(
         "multi, exec, eval, mset, getset, getdel, rename, append, incrbyfloat, transactions, put prev-kv, del prev-kv, "
-        "txn i, txn interactive, transaction compare, pipeline transaction, Pipeline.multi, Pipeline.watch",
+        "txn i, txn interactive, pipeline transaction, Pipeline.multi, Pipeline.watch",
         "To combine reads and writes atomically, use a transaction: see {}.",
         "ddb txn --help",
         "help txn",
         "help(db.transact)",
+    ),
+    Hint(
+        "transaction",
+        "Put the reads and writes in a function of `tx`, and call {}. It runs the function again after a conflict.",
+        python="await db.transact(FUNCTION)",
     ),
     Hint(
         "rmdir, del prefix, del recursive",

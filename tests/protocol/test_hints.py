@@ -7,7 +7,6 @@ import io
 import json
 import re
 import shlex
-import textwrap
 import traceback
 
 import pytest
@@ -40,6 +39,7 @@ def values(client, alone, tmp_path):
         "N": client.get("user/a").rev,
         "COMMAND": "true",
         "CALLBACK": id,
+        "FUNCTION": lambda tx: tx.get("user/a"),
         "NAME": "n9",
         "FILE": tmp_path / "backup.db",
         "DIR": tmp_path / "restored",
@@ -222,17 +222,6 @@ def test_each_recommended_call_runs(module, client, values):
 
 
 @BOTH
-def test_using_transaction_as_a_context_manager_suggests_a_working_retry_loop(module, client, values):
-    async def program(run):
-        with pytest.raises(TypeError) as caught:
-            await run(f"{'' if module is ddb else 'async '}with db.transaction(): pass", "exec")
-        await run(textwrap.dedent(str(caught.value).partition("\n")[2]), "exec")
-
-    in_python(module, values, program)
-    assert client["user/a"] == "new"
-
-
-@BOTH
 def test_keyword_arguments_and_methods_from_other_client_libraries_get_hints(module, values):
     async def program(run):
         for code, kind, hint in [
@@ -240,7 +229,7 @@ def test_keyword_arguments_and_methods_from_other_client_libraries_get_hints(mod
             ("await db.put('a', 1, nx=True, ex=3)", TypeError, "exists.*ttl_s=SECONDS.*Combine"),
             ("connect(host='localhost', port=1)", TypeError, "HOST:PORT"),
             ("connect(ca_cert='ca.pem')", TypeError, "credentials=FILE"),
-            ("db.transaction(compare=[])", TypeError, "db.transact"),
+            ("db.transaction()", AttributeError, r"db.transact\(FUNCTION\)"),
             ("db.pipeline().put('a', 1, ex=5)", TypeError, "keep_ttl.$"),
             ("db.pipeline().execute()", AttributeError, "pipe.send"),
             ("db.lock('l').is_acquired()", AttributeError, "lock.held"),
