@@ -175,7 +175,7 @@ class NotInTime(DdbError, TimeoutError):
 
 
 class LockLost(DdbError):
-    """The lock's lease expired, so another client may hold the lock."""
+    """A lock, claim or lease has expired or was deleted, so another client may have taken over."""
 
     code = "lock_lost"
 

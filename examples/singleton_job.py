@@ -19,9 +19,10 @@ def host(name: str) -> None:
     """Wait until this host is elected, and do one round of the job after another."""
     with ddb.connect(exactly_once=True, timeout_s=30) as db:
         while True:
-            with contextlib.suppress(ddb.LockLost), db.election("report", ttl_s=2, value=name) as election:
-                # A host may pause, and wake up after another one was elected. Then the guard refuses its write.
-                while db.put("report", {"by": name, "round": next_round(db)}, if_=election.guard):
+            with contextlib.suppress(ddb.LockLost), db.election("report", ttl_s=2, value=name):
+                # A host may pause, and wake up after another one was elected. Then its write raises LockLost.
+                while True:
+                    db.put("report", {"by": name, "round": next_round(db)})
                     time.sleep(0.1)
 
 

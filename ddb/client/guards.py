@@ -46,7 +46,7 @@ class Guarded(dict[str, Any]):
         return not self.has_own and self.original["op"] not in ("txn", "batch")
 
 
-def guarded(request: Request, holds: Holds) -> Request:
+def guarded[R: Request](request: R, holds: Holds) -> R | Guarded:
     """Return `request` with the guards of `holds` if it is a write. If it can't carry them, `require` the holds."""
     op = request.get("op")
     own = _listed(request.get("if"))

@@ -183,11 +183,11 @@ class Client(Core):
 
         An `async with` block waits up to `wait_s` seconds (no limit by default), then raises `NotInTime`. A long
         outage also ends the wait; see docs/python-recipes.md#outages. If the holder dies, the lock is released after
-        `ttl_s` seconds. `value` identifies the holder to other clients. `on_lost` is called if the lock is lost. See
-        docs/recipes.md for how to protect writes with `Lock.guard` and `Lock.token`.
+        `ttl_s` seconds. `value` identifies the holder to other clients. `on_lost` is called if the lock is lost, and
+        the block's writes then raise `LockLost`.
 
-        >>> async with db.lock("printer", wait_s=5, value="Ada") as lock:
-        ...     (await db.put("page", 1, if_=lock.guard)).applied
+        >>> async with db.lock("printer", wait_s=5, value="Ada"):
+        ...     (await db.put("page", 1)).applied
         True
         """
         return Lock(self, name, ttl_s=ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)

@@ -302,6 +302,27 @@ async def test_a_job_cannot_write_after_its_lock_is_lost(sim):
     assert await db.put(KEY, 3)
 
 
+@pytest.mark.parametrize(
+    "write", [lambda db, task: task.put(KEY, task.value), lambda db, task: db.put(KEY, task.value)]
+)
+@simulated()
+async def test_a_worker_inside_a_lost_lock_writes_nothing_and_stops(sim, write):
+    async def work(task):
+        if task.value == 2:
+            await lose(sim, election)
+        if written := write(db, task):
+            await written
+
+    db = sim.connect()
+    queue = db.queue("q", attempts_max=1)
+    await queue.put_all([1, 2, 3, 4])
+    with pytest.raises(LockLost, match=r"The election .* was lost"):
+        async with db.election(NAME) as election:
+            await queue.work(work, stop=asyncio.Event())
+    assert await db.get(KEY, None) == 1 and [item.value for item in await queue.failed()] == [2]
+    assert [await queue.get(1), await queue.get(1)] == [3, 4]
+
+
 @simulated()
 async def test_a_guarded_pipeline_sends_its_exactly_once_writes_together(sim):
     db = sim.connect(exactly_once=True)

@@ -21,7 +21,7 @@ import sys
 import traceback
 from typing import Any, Final
 
-from ddb.client import deferred, requests, results
+from ddb.client import deferred, guards, requests, results
 from ddb.client.aio.queues.insisting import Insisting, Patience
 from ddb.client.aio.queues.queue_claim import Claim, ClaimLease
 from ddb.client.aio.queues.queue_hang import Hang
@@ -32,7 +32,8 @@ from ddb.client.job_endings import Failure, OutOfTime, package_of, was_told_to_s
 from ddb.client.recipe_keys import whoami
 from ddb.client.results import Item
 from ddb.client.retrying import may_pass
-from ddb.client.runtime.aio import Background
+from ddb.client.runtime import blocks
+from ddb.client.runtime.aio import Background, this_task
 from ddb.client.runtime.aio_runner import Runner
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
@@ -221,11 +222,14 @@ class Attempt:
             await self._set_aside(error, patience)
             raise
         completion = queue.completion(claim.number, lease.id, writes)
+        holds = blocks.holds_of(self._db)
+        completion = guards.guarded(completion, holds) if writes else completion
         take = [following.build_take(lease)] if following is not None and not lease.lost else []
         self._completion = completion
-        outcome, *taken = await Insisting(self._db, patience).send(completion, *take)
+        with blocks.writing(holds, this_task()):
+            outcome, *taken = await Insisting(self._db, patience).send(completion, *take)
         queue.check_claim(outcome)
-        _reply(outcome)
+        _reply(guards.unguarded(completion, _reply(outcome)))
         if following is None or not taken:
             lease.last_requests = []
         # The take gets the same item if it overtakes the completion, and somebody has deleted the first claim.

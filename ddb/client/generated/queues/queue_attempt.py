@@ -24,7 +24,7 @@ import sys
 import traceback
 from typing import Any, Final
 
-from ddb.client import deferred, requests, results
+from ddb.client import deferred, guards, requests, results
 from ddb.client.generated.queues.insisting import Insisting, Patience
 from ddb.client.generated.queues.queue_claim import Claim, ClaimLease
 from ddb.client.generated.queues.queue_hang import Hang
@@ -35,7 +35,8 @@ from ddb.client.job_endings import Failure, OutOfTime, package_of, was_told_to_s
 from ddb.client.recipe_keys import whoami
 from ddb.client.results import Item
 from ddb.client.retrying import may_pass
-from ddb.client.runtime.threads import Background
+from ddb.client.runtime import blocks
+from ddb.client.runtime.threads import Background, this_task
 from ddb.client.runtime.runner import Runner
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
@@ -224,11 +225,14 @@ class Attempt:
             self._set_aside(error, patience)
             raise
         completion = queue.completion(claim.number, lease.id, writes)
+        holds = blocks.holds_of(self._db)
+        completion = guards.guarded(completion, holds) if writes else completion
         take = [following.build_take(lease)] if following is not None and not lease.lost else []
         self._completion = completion
-        outcome, *taken = Insisting(self._db, patience).send(completion, *take)
+        with blocks.writing(holds, this_task()):
+            outcome, *taken = Insisting(self._db, patience).send(completion, *take)
         queue.check_claim(outcome)
-        _reply(outcome)
+        _reply(guards.unguarded(completion, _reply(outcome)))
         if following is None or not taken:
             lease.last_requests = []
         # The take gets the same item if it overtakes the completion, and somebody has deleted the first claim.

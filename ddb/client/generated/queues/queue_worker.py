@@ -18,12 +18,12 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from ddb.client import job_endings
+from ddb.client import guards, job_endings
 from ddb.client.generated.queues.queue_attempt import Attempt, described
 from ddb.client.generated.queues.queue_claim import Claim
 from ddb.client.generated.queues.queue_line import QueueLine
 from ddb.client.retrying import may_pass
-from ddb.client.runtime import stop_signals
+from ddb.client.runtime import blocks, stop_signals
 from ddb.client.runtime.threads import sleep
 from ddb.client.runtime.runner import Runner, pass_on
 from ddb.client.runtime.runner import CutShort
@@ -64,6 +64,8 @@ class Worker[T]:
         with contextlib.nullcontext() if self._is_stopped else stop_signals.listening(self._on_signal, pass_on):
             try:
                 while not self._must_stop():
+                    # Inside the block of a lost lock, the function's writes would fail one item after the other.
+                    guards.require(blocks.holds_of(self._queue.client))
                     if following.claimed is None:
                         self._take(following)
                     else:
