@@ -262,7 +262,7 @@ def test_the_consul_gateway_uses_the_public_client_and_only_its_cli_command_impo
     inside = set(PACKAGE.glob("tools/consul/*.py"))
     used = {name_of(path) for path in set().union(*(import_graph()[path] for path in inside)) - inside}
     of_http = {"ddb/net/http.py", "ddb/net/http_api.py", "ddb/net/addresses.py", "ddb/net/aio_reads.py"}
-    assert used == {"ddb/aio.py", "ddb/errors.py", "ddb/strict_json.py", *of_http}
+    assert used == {"ddb/aio.py", "ddb/client/results.py", "ddb/errors.py", "ddb/strict_json.py", *of_http}
     users = [name_of(path) for path in FILES if path not in inside and import_graph()[path] & inside]
     assert users == ["ddb/tools/cli/consul.py"]
 

@@ -6,7 +6,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, Self
+from numbers import Number
+from typing import Any, Final, Literal, NamedTuple, NoReturn, Self
 
 from ddb.client.values import from_reply, from_wire
 from ddb.errors import BadFrame
@@ -16,10 +17,40 @@ Kind = Literal["put", "delete"]
 KINDS: Final[Mapping[str, Kind]] = {"put": "put", "delete": "delete"}
 
 
+def is_no_value[C: type](advice: str) -> Callable[[C], C]:
+    """Make a class that wraps a value raise TypeError, with `advice`, if a program tests it for truth or compares it
+    with a value. Python would answer both without looking at the wrapped value."""
+
+    def decorate(cls: Any) -> Any:
+        def refuse(self: object) -> NoReturn:
+            raise TypeError(f"{cls.__name__} has no truth value. {advice}")
+
+        def checked(compare: Callable[[object, object], bool]) -> Callable[[object, object], bool]:
+            def check(self: object, other: object) -> bool:
+                if other.__class__ is not cls and isinstance(other, str | Number | bytes | bytearray | list | dict):
+                    raise TypeError(f"{cls.__name__} can't be compared with {type(other).__name__}. {advice}")
+                return compare(self, other)
+
+            return check
+
+        cls.__bool__ = refuse
+        for name in ("__eq__", "__lt__", "__le__", "__gt__", "__ge__"):
+            setattr(cls, name, checked(getattr(cls, name)))
+        return cls
+
+    return decorate
+
+
+@is_no_value(
+    "For the stored value, pass a default, as in `db.get(key, False)`, or use `item.value`. To test whether the key "
+    "exists, write `item is not None`."
+)
 @dataclass(frozen=True, slots=True)
 class Item:
     """A key and its value. `rev` is the revision of the last write, and `created` is the revision that created the key.
-    `version` starts at 1 and increases with each write. `ttl_s` is the remaining TTL in seconds, or None."""
+    `version` starts at 1 and increases with each write. `ttl_s` is the remaining TTL in seconds, or None.
+
+    `if item:` and `item == "text"` raise `TypeError`. Write `item is not None`, or use `item.value`."""
 
     key: str
     value: Any
@@ -86,9 +117,10 @@ class IncrResult(int):
         self.ttl_s = ttl_s
 
 
+@is_no_value("Use its `items`, as in `if result.items:`, or write `result is not None`.")
 @dataclass(frozen=True, slots=True)
 class ScanResult:
-    """An iterable page of `items`, as of revision `rev`. `more` is true if more items remain."""
+    """The `items` of a scan, as of revision `rev`; iterable. `more` is true if `limit` has left some out."""
 
     items: tuple[Item, ...]
     more: bool
@@ -139,9 +171,10 @@ class Change(Event):
     client: int | None = None
 
 
+@is_no_value("Use its `changes`, as in `if page.changes:`, or write `page is not None`.")
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
-    """An iterable page of past `changes`, as of revision `rev`. `more` is true if more changes remain. `oldest` is the
+    """Past `changes`, as of revision `rev`; iterable. `more` is true if `limit` has left some out. `oldest` is the
     revision from which the history is complete."""
 
     changes: tuple[Change, ...]
@@ -271,13 +304,6 @@ def _values(reply: Mapping[str, Any]) -> list[Any]:
     """The values of the items in a reply to `scan`. They may be shared with `reply`, so read each reply only once."""
     values: list[Any] = from_reply([row.get("value") for row in reply["items"]])
     return values
-
-
-def last_key(page: ScanResult | Columns) -> str | None:
-    """The last key of `page`, or None if it is empty."""
-    if isinstance(page, Columns):
-        return page.keys[-1] if page.keys else None
-    return page.items[-1].key if page.items else None
 
 
 def txn_result(reply: Mapping[str, Any]) -> TxnResult:

@@ -52,6 +52,7 @@ SCAN_LIMIT: Final = 1000  # how many items a scan returns if the request gives n
 SCAN_LIMIT_MAX: Final = 10_000
 # A scan stops with `more: true` before its items exceed this many bytes. It returns its first item at any size.
 SCAN_BYTES_MAX: Final = 4 << 20
+HISTORY_LIMIT_MAX: Final = 1000
 
 TTL_MS_MAX: Final = 365 * 24 * 3600 * 1000  # the longest time to live of a lease or a key: one year
 WHOLE_MAX: Final = 2**53  # larger integers lose precision in languages that read JSON numbers as floats

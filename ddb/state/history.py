@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
-from ddb.protocol.commands import SCAN_BYTES_MAX, prepare_read, whole
+from ddb.protocol.commands import HISTORY_LIMIT_MAX, SCAN_BYTES_MAX, prepare_read, whole
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
 from ddb.protocol.messages import Batch
 from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
@@ -60,7 +60,6 @@ RECORD_AT: Final = 5
 
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
-HISTORY_LIMIT_MAX: Final = 1000
 VERSIONS_MAX: Final = 10  # how many changes of each key outlast the history (storage/versions.py)
 # A page of the history fails with TooLarge beyond this size. Only the replaced values of one revision can make it so
 # long.
@@ -426,7 +425,8 @@ class History:
             end = read[RANGE]["end"]
             most = None
         self.check_past(rev, start, end, past_begins)
-        return answer(PastRows(table, self._rows_before_change(rev, start, end, most)), read, rev, self.clock_ms)
+        before = self._rows_before_change(rev, start, end, most)
+        return answer(PastRows(table, before) if before else table, read, rev, self.clock_ms)
 
     def _rows_before_change(self, rev: int, start: str, end: str | None, most: int | None) -> Rows:
         """Find the keys in the range that changed after the revision `rev`, and return the rows that they had at `rev`.

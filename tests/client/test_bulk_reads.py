@@ -22,10 +22,9 @@ from tests.support.timeouts import HOUR_S
 ESCAPED_MARKS = [b"$b64", rb"\u0024b64", rb"$\u0062\u0036\u0034"]
 
 
-@pytest.mark.parametrize("method", ["keys", "values", "items", "scan_all"])
-def test_a_page_is_fetched_only_when_the_loop_reaches_it(client: ddb.Client, method: str) -> None:
+def test_scan_all_fetches_a_page_only_when_the_loop_reaches_it(client: ddb.Client) -> None:
     client.update({f"k/{n:04}": n for n in range(SCAN_LIMIT + 1)})
-    listing = getattr(client, method)("k/")
+    listing = client.scan_all("k/")
     client.put("k/first", 0)  # nothing was fetched yet, so this counts
     assert len(list(itertools.islice(listing, SCAN_LIMIT))) == SCAN_LIMIT
     client.put("k/second", 0)
@@ -42,14 +41,14 @@ def test_large_values_are_listed_across_pages_that_end_early(client: ddb.Client)
 
 
 @pytest.mark.slow
-def test_a_key_that_expires_during_a_listing_is_missing_from_later_pages(client: ddb.Client) -> None:
+def test_a_key_that_expires_during_scan_all_is_missing_from_later_pages(client: ddb.Client) -> None:
     client.update({f"k/{n:04}": n for n in range(SCAN_LIMIT)} | {"k/ends": 1})
     client.put("k/stays", 2, ttl_s=HOUR_S)
-    listing = client.items("k/")
+    listing = client.scan_all("k/")
     assert len(list(itertools.islice(listing, SCAN_LIMIT))) == SCAN_LIMIT
     client.put("k/ends", 1, ttl_s=0.01)
     wait(lambda: client.get("k/ends") is None)
-    assert list(listing) == [("k/stays", 2)]
+    assert [item.key for item in listing] == ["k/stays"]
 
 
 def test_an_empty_range_has_no_rows(client: ddb.Client) -> None:

@@ -198,7 +198,7 @@ def test_closing_a_client_releases_its_locks_semaphores_and_kept_leases(alone: C
         close()
         with client.lock("a", wait_s=0), client.semaphore("b", 1, wait_s=0):
             pass
-    assert not client.get("ended") and client.get("kept")
+    assert "ended" not in client and "kept" in client
 
 
 def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_the_lock_free(alone: Cluster, client: Client) -> None:

@@ -80,7 +80,7 @@ def test_waiters_acquire_a_lock_in_order_and_are_listed_as_contenders(client: Cl
 @pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock", "semaphore", "election"])
 def test_a_lock_is_not_reentrant_but_can_be_reacquired_after_release(client: Client, kind: str) -> None:
     lock = client.semaphore("l", 1) if kind == "semaphore" else getattr(client, kind)("l")
-    assert lock.acquire(wait_s=0) and lock.held and client.get(lock.key)
+    assert lock.acquire(wait_s=0) and lock.held and lock.key in client
     assert lock.acquire(wait_s=0) is False and lock.held
     for wait_s in (0.01, None):
         with pytest.raises(errors.BadRequest, match="already"):

@@ -260,7 +260,7 @@ def reset_with(client):
 
 
 def read_with(client):
-    return item.value if (item := client.get(KEY)) else None
+    return client.get(KEY, None)
 
 
 CALLS = {

@@ -117,7 +117,7 @@ def test_an_idle_cluster_without_a_majority_is_not_called_busy(frozen, call):
         async with sim.connect(at, discover=False) as db:
             lease = await db.lease(60)
             await db.put(KEY, 1)
-            assert await db.get(KEY)  # so this node has applied it
+            assert await db.get(KEY) is not None  # so this node has applied it
             for name in [sim.leader] if frozen == "leader" else sim.followers:
                 sim.pause(name, 5)
             for _ in range(Bounds().batches_in_flight_max if call == "put" else 0):  # the next write must queue

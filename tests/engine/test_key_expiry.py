@@ -10,7 +10,7 @@ from tests.support.simulated import CALM, SimulatedPrograms
 
 async def ends_after_s(sim, db, key):
     began_at = sim.now
-    while await db.get(key, timeout_s=60):
+    while await db.get(key, timeout_s=60) is not None:
         await asyncio.sleep(0.1)
     return sim.now - began_at
 

@@ -42,7 +42,7 @@ async def test_a_write_deletes_an_expired_key_immediately_and_a_read_waits_for_i
     await db.snapshot()
     await asyncio.sleep(2)
     with sim.takes(0, 0.1):
-        assert await is_seen(db, how, "lives") and await db.get(KEY, read="stale")
+        assert await is_seen(db, how, "lives") and await db.get(KEY, read="stale") is not None
     with sim.takes(*((1, 3) if how in READS else (0, 0.1))):
         assert not await is_seen(db, how, KEY)
     assert (await db.history(key=KEY)).changes[1].reason == "expired"

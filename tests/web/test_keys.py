@@ -393,7 +393,7 @@ def test_a_key_is_edited_without_overwriting_what_others_wrote(db: Client, page:
     page.click("#editor [value=delete]")
     page.wait_text("#found", "There are no keys yet.")
     page.wait_text("#told", "Deleted at revision ")
-    assert not db.get(HOSTILE)
+    assert HOSTILE not in db
 
 
 @pytest.mark.slow
@@ -439,7 +439,7 @@ def test_an_edited_key_keeps_its_lease_and_is_still_watched_from_another_folder(
     page.type("#find", "elsewhere/")
     db.call({"op": "lease_revoke", "lease": lease})
     page.wait_text("#told", "its lease expired or was revoked")
-    assert not db.get(several_lines)
+    assert several_lines not in db
 
 
 PREVIEWS = [
@@ -577,7 +577,7 @@ def test_deleted_keys_are_listed_and_restoring_a_leased_key_needs_confirmation(d
     page.click("#gone [title=lock]")
     page.run("void (confirm = (text) => ((window.asked = text), window.agrees))")
     put_back(page, rev)
-    assert "permanent" in page.run("asked") and not db.get("gone/lock")
+    assert "permanent" in page.run("asked") and "gone/lock" not in db
     page.run("window.agrees = true")
     put_back(page, rev)
     previews(page, ["me"])

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
+from ddb.client.aio.listings import Listing, first_page
 from ddb.client.aio.sessions.numbering import is_write
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Conditions, HasId
@@ -21,6 +22,7 @@ from ddb.util.clock import now
 _ADVISED_CALLS: Final = 1000  # the length of a pipeline that the manual recommends
 
 
+@results.is_no_value("Use its `result` after the pipeline has been sent, or write `later is not None`.")
 class Later[T]:
     """A placeholder for the result of a pipelined call, filled in when the pipeline is sent."""
 
@@ -28,6 +30,7 @@ class Later[T]:
         self.request = request
         self._read = read
         self._outcome: Outcome | None = None
+        self._listing: Listing | None = None  # reads the further pages of a scan
 
     @property
     def result(self) -> T:
@@ -85,8 +88,10 @@ class Pipeline:
     def scan(self, prefix: str | None = None, *, limit: int | None = None) -> Later[ScanResult]:
         """Buffer a `Client.scan` call."""
         # `Later.result` reads the reply each time, and its results must not share their values.
-        request = requests.ranged("scan", prefix, limit=limit)
-        return self._add(request, lambda reply: results.scan_result(marshal.loads(marshal.dumps(reply))))
+        request = first_page(requests.ranged("scan", prefix), limit)
+        call = self._add(request, lambda reply: results.scan_result(marshal.loads(marshal.dumps(reply))))
+        call._listing = Listing(self._db.call, request, limit)
+        return call
 
     def count(self, prefix: str | None = None) -> Later[int]:
         """Buffer a `Client.count` call."""
@@ -131,8 +136,18 @@ class Pipeline:
             outcomes = await self._db._call_many([call.request for call in calls], self._timeout_s)
         except DdbError as error:  # nothing was sent
             outcomes = [error] * len(calls)
+        scans = []
         for call, outcome in zip(calls, outcomes, strict=True):
-            call._outcome = outcome
+            if call._listing is None or isinstance(outcome, DdbError):
+                call._outcome = outcome
+            else:
+                scans.append((call, call._listing, outcome))
+        for call, listing, page in scans:
+            timeout_s = self._db.timeout_s if self._timeout_s is None else self._timeout_s
+            try:
+                call._outcome = await listing.whole(max(began_at + timeout_s - now(), 0.0), page)
+            except DdbError as error:
+                call._outcome = error
         for call in calls:
             if (failure := call.error) is not None:
                 if len(calls) > 1 and is_transient(failure):

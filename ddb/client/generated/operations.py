@@ -10,11 +10,11 @@ from collections.abc import Iterator, Callable, Iterable, Mapping
 from typing import Any, overload
 
 from ddb.client import requests, results
+from ddb.client.generated.listings import Listing
 from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import prefetched_in
 from ddb.client.requests import Conditions, Consistency, HasId, given
 from ddb.client.results import (
-    Columns,
     DeleteResult,
     HistoryPage,
     IncrResult,
@@ -63,6 +63,11 @@ class Operations(Dictionary):
             requests.explain(error)
             raise
         return results.read(request, read, reply)
+
+    def _list(self, request: dict[str, Any], limit: int | None, timeout_s: float | None) -> dict[str, Any]:
+        """Read all pages of `request` up to `limit`, within one timeout, and join them into one reply."""
+        timeout_s = self._connections.timeout_s if timeout_s is None else timeout_s
+        return Listing(self.call, request, limit).whole(timeout_s)
 
     # ------------------------------------------------------------- data
 
@@ -175,19 +180,19 @@ class Operations(Dictionary):
         read: Consistency = "linearizable",
         max_lag_s: float | None = None,
     ) -> ScanResult:
-        """Return one page of items, sorted by key. `limit` defaults to 1,000 (maximum 10,000).
+        """Return the items of a range as of one revision, sorted by key: all of them, or the first `limit`.
 
-        Select keys by `prefix`, or from `start` (inclusive) to `end` (exclusive); the default is all keys. See `get`
-        for `rev`, `read` and `max_lag_s`.
+        Select keys by `prefix`, or from `start` (inclusive) to `end` (exclusive); the default is all keys. Without a
+        `limit`, more than 100,000 keys or 64 MiB raise `TooLarge`. See `get` for `rev`, `read` and `max_lag_s`.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
         >>> [(item.key, item.value) for item in db.scan("a/", reverse=True)]
         [('a/2', 'y'), ('a/1', 'x')]
         """
         request = requests.ranged(
-            "scan", prefix, start, end, rev, read, max_lag_s, limit=limit, reverse=reverse, keys_only=keys_only
+            "scan", prefix, start, end, rev, read, max_lag_s, reverse=reverse, keys_only=keys_only
         )
-        return self._ask(request, results.scan_result, timeout_s)
+        return results.read(request, results.scan_result, self._list(request, limit, timeout_s))
 
     def scan_all(
         self,
@@ -199,31 +204,28 @@ class Operations(Dictionary):
         keys_only: bool = False,
         rev: int | None = None,
     ) -> Iterator[Item]:
-        """Iterate over all items in a range, page by page. Each page is a consistent snapshot. Pass `rev` to read all
-        pages at the same revision.
+        """Iterate over a range of any size, page by page. Each page shows the latest data when the loop reaches it,
+        unless you pass `rev`.
 
         >>> db.update({f"n/{n:04}": n for n in range(2000)})
         >>> sum([item.value for item in db.scan_all("n/")])
         1999000
         """
         request = requests.ranged("scan", prefix, start, end, rev, reverse=reverse, keys_only=keys_only)
-        for page in self._pages(request, results.scan_result):
+        for page in self._pages(request):
             for item in page:
                 yield item
 
-    def _pages[Page: (ScanResult, Columns)](
-        self, request: dict[str, Any], read: Callable[[dict[str, Any]], Page], timeout_s: float | None = None
-    ) -> Iterator[Page]:
-        """`read` each page of the scan `request`. `timeout_s` covers all of them. A page is fetched only when the
+    def _pages(self, request: dict[str, Any], timeout_s: float | None = None) -> Iterator[ScanResult]:
+        """Read each page of the scan `request`. `timeout_s` covers all of them. A page is fetched only when the
         caller asks for it, so it includes what the caller has written meanwhile."""
         left_s = countdown(timeout_s)
         while True:
-            page = self._ask(request, read, left_s())
+            page = self._ask(request, results.scan_result, left_s())
             yield page
-            last_key = results.last_key(page)
-            if not page.more or last_key is None:
+            if not (page.more and page.items):
                 return
-            request = requests.next_page(request, last_key)
+            request = requests.next_page(request, page.items[-1].key)
 
     def _read(self, prefix: str, timeout_s: float | None, keys_only: bool = False) -> tuple[list[Item], int]:
         """Return all items with `prefix`, and the revision of the first page. The pages are not one snapshot: a change
@@ -231,7 +233,7 @@ class Operations(Dictionary):
         items: list[Item] = []
         revs = []
         request = requests.ranged("scan", prefix, limit=SCAN_LIMIT_MAX, keys_only=keys_only)
-        for page in self._pages(request, results.scan_result, timeout_s):
+        for page in self._pages(request, timeout_s):
             items += page
             revs.append(page.rev)
         return items, revs[0]
@@ -250,12 +252,17 @@ class Operations(Dictionary):
         reverse: bool = False,
         keys_only: bool = False,
     ) -> int:
-        """Count the keys in a range. Accepts the arguments of `scan`, but ignores `limit`, `reverse` and `keys_only`.
+        """Count the keys in a range. Accepts the arguments of `scan`, except for `limit`.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
-        >>> db.count("a/"), db.count(), db.count(limit=1, reverse=True, keys_only=True)
-        (2, 3, 3)
+        >>> db.count("a/"), db.count()
+        (2, 3)
         """
+        if limit is not None:
+            raise BadRequest(
+                "`count` takes no `limit`. To count all keys, write `db.count(prefix)`. To stop at the limit, write "
+                f"`min(db.count(prefix), {limit!r})`, or use `db.scan(prefix, limit={limit!r}, keys_only=True)`."
+            )
         request = requests.ranged("count", prefix, start, end, rev, read, max_lag_s)
         return self._ask(request, lambda reply: int(reply["count"]), timeout_s)
 
@@ -336,53 +343,56 @@ class Operations(Dictionary):
         read: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> HistoryPage:
-        """Return one page of past changes to `key`, to keys under `prefix`, or to all keys.
+        """Return the past changes to `key`, to keys under `prefix`, or to all keys.
 
-        `from_rev` and `to_rev` are inclusive. With `reverse`, the newest change comes first. If `HistoryPage.more` is
-        true, continue after the last change. Raises `Compacted` if `from_rev` is no longer available. With
-        `versions`, the page also has each key's last versions from before `HistoryPage.oldest`, which may have gaps.
+        `from_rev` and `to_rev` are inclusive. With `reverse`, the newest change comes first. `limit` works as in
+        `scan`, but never splits a revision. Raises `Compacted` if `from_rev` is no longer available. With `versions`,
+        the result also has each key's last versions from before `HistoryPage.oldest`, which may have gaps.
 
         >>> _ = db.put("city", "Oslo"), db.put("city", "Rome"), db.delete("city")
         >>> [(change.kind, change.value) for change in db.history(key="city")][-3:]
         [('put', 'Oslo'), ('put', 'Rome'), ('delete', None)]
         """
-        request = given(op="history", key=key, prefix=prefix, to=to_rev, limit=limit, reverse=reverse or None)
+        request = given(op="history", key=key, prefix=prefix, to=to_rev, reverse=reverse or None)
         request |= given(**{"from": from_rev, "read": None if read == "linearizable" else read})
         request |= given(versions=versions or None)
-        return self._ask(request, results.history_page, timeout_s)
+        return results.read(request, results.history_page, self._list(request, limit, timeout_s))
 
     # ------------------------------------------------------ as in a mapping
 
     def keys(self, prefix: str | None = None) -> Iterator[str]:
-        """Iterate over the keys under `prefix`, page by page.
+        """Iterate over the keys under `prefix`, as of one revision. See `items` for large ranges.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [key for key in db.keys()]
         ['a', 'b']
         """
-        for page in self._pages(requests.columns(prefix, keys_only=True), results.columns):
+        for page in Listing(self.call, requests.columns(prefix, keys_only=True)).parts():
             for key in page.keys:
                 yield key
 
     def values(self, prefix: str | None = None) -> Iterator[Any]:
-        """Iterate over the values under `prefix`, page by page.
+        """Iterate over the values under `prefix`, as of one revision. See `items` for large ranges.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [value for value in db.values()]
         [1, 2]
         """
-        for page in self._pages(requests.columns(prefix), results.columns):
+        for page in Listing(self.call, requests.columns(prefix)).parts():
             for value in page.values:
                 yield value
 
     def items(self, prefix: str | None = None) -> Iterator[tuple[str, Any]]:
-        """Iterate over the (key, value) pairs under `prefix`, page by page.
+        """Iterate over the (key, value) pairs under `prefix`, as of one revision.
+
+        It reads up to 100,000 keys or 64 MiB ahead. Beyond that, it raises `Compacted` if too much is written before
+        the loop gets there; use `scan_all` for such data.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [item for item in db.items()]
         [('a', 1), ('b', 2)]
         """
-        for page in self._pages(requests.columns(prefix), results.columns):
+        for page in Listing(self.call, requests.columns(prefix)).parts():
             for pair in zip(page.keys, page.values, strict=True):
                 yield pair
 

@@ -20,7 +20,8 @@ from collections.abc import Callable, Coroutine, Hashable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from ddb.aio import Client, Compacted, DdbError, Item
+from ddb.aio import Client, Compacted, DdbError, Item, ScanResult
+from ddb.client.results import scan_result
 from ddb.net.http import HttpError
 
 # The most blocking queries that may wait at once. A further one gets status 429.
@@ -161,10 +162,14 @@ class Queries:
         result: T = await asyncio.shield(self._unsent[read, scope])
         return result
 
+    async def _page(self, **fields: Any) -> ScanResult:
+        """Read one page, which has about 4 MiB at most. `Client.scan` would read up to its `limit` at any size."""
+        return scan_result(await self._db.call({"op": "scan", **fields}))
+
     async def _read_small(self, scope: Scope) -> Snapshot | None:
         del self._unsent[self._read_small, scope]
         if scope.is_prefix:
-            page = await self._db.scan(scope.key, limit=SMALL_KEYS_MAX, keys_only=scope.keys_only)
+            page = await self._page(prefix=scope.key, limit=SMALL_KEYS_MAX, keys_only=scope.keys_only)
         else:  # unlike `get`, a scan returns the current revision even if the key is missing
             page = await self._db.scan(start=scope.key, end=scope.key + "\0")
         return None if page.more else Snapshot(page.items, page.rev)
@@ -172,7 +177,7 @@ class Queries:
     async def _read_large(self, scope: Scope) -> Snapshot:
         """Read a large prefix page by page. Keys may change meanwhile, so the changes from the history are then applied
         to the earlier pages. The result is a consistent snapshot at the last page's revision."""
-        scan = partial(self._db.scan, scope.key, limit=PAGE_KEYS, keys_only=scope.keys_only)
+        scan = partial(self._page, prefix=scope.key, limit=PAGE_KEYS, keys_only=scope.keys_only)
         async with self._large_reads:
             del self._unsent[self._read_large, scope]
             pages = [await scan()]

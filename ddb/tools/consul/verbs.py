@@ -96,7 +96,7 @@ class Entries:
 
     async def _stored(self, key: str) -> Entry | None:
         item = await self.tx.item(KV + key)
-        return Entry.of(item) if item else None
+        return None if item is None else Entry.of(item)
 
 
 # --- the verbs: each gets the key's present entry, and returns the entries for the response -------------------------

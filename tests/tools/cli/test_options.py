@@ -17,8 +17,7 @@ KEY = 'a "b" \\ 🌊'
 
 
 def value(client: Client) -> object:
-    item = client.get(KEY)
-    return item and item.value
+    return client.get(KEY, None)
 
 
 def test_put_accepts_raw_bytes_or_base64(client: Client) -> None:

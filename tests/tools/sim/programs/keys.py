@@ -105,7 +105,7 @@ class Writes(Workload):
                 item = await me.db.get(key)
             self._check_read(me, item, len(self._writes[me.name]))
             if write := self._unsettled(me):
-                self._settled.append((me, write, item and item.value[0]))
+                self._settled.append((me, write, None if item is None else item.value[0]))
         elif kind == "delete_prefix":
             with self._next(me, is_delete=True).trying(), me.expecting(kind, retried=me.exactly_once, limited=True):
                 await me.db.delete_prefix(key)
@@ -136,7 +136,7 @@ class Writes(Workload):
         writes = self._writes[me.name][:before]
         last = max((write.number for write in writes if write.outcome == "done"), default=None)
         possible = [None if one.is_delete else one.number for one in writes[last:] if one.outcome != "refused"]
-        seen = item and item.value[0]
+        seen = None if item is None else item.value[0]
         me.require(seen in possible or (seen, last) == (None, None), SEEN, f"{seen}, and not one of {possible}")
 
     async def check(self, db: aio.Client) -> None:
