@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 import weakref
+from collections import ChainMap
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from ddb.security.credentials import Credentials, hash_token
 from tests.support import processes
 from tests.support.alone import node_alone
 from tests.support.either_client import Program
+from tests.support.fake_server import FakeServer
 from tests.support.forks import Child, in_child
 from tests.support.harness import Cluster, wait
 from tests.support.manual import blocks
@@ -67,7 +69,7 @@ def test_a_view_is_a_read_only_mapping_that_follows_its_prefix(do: Program, db: 
     view = do(db.view(P))
     assert isinstance(view, do.module.View) and isinstance(view, Mapping)
     assert view == view.copy() == {P + "a": VALUE, P + "b": None} and len(view) == 2
-    assert (view[P + "a"], view.get(P + "b", 1), view.get("other", 2), "other" in view) == (VALUE, None, 2, False)
+    assert (view[P + "a"], view.get(P + "b", 1), view.get(P + "c", 2), P + "c" in view) == (VALUE, None, 2, False)
     with pytest.raises(KeyError):
         view["other"]
     with pytest.raises(TypeError):
@@ -262,14 +264,40 @@ def test_a_key_that_is_larger_than_a_page_counts_in_full(
         do(db.view(P))
 
 
-def test_a_view_reloads_if_its_size_check_finds_a_value_that_the_program_mutated(
-    do: Program, db: Any, client: ddb.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tune(monkeypatch, BYTES_MAX=5000, SCAN_BYTES_MAX=4000, BACKOFF_MAX_S=0.02)
-    client.update({P + "a": [], P + "b": 1})
+def test_no_reader_can_change_what_the_others_see(do: Program, db: Any, client: ddb.Client) -> None:
+    stored = {P + "list": [[], *VALUE], P + "dict": {"in": []}, P + "flag": True}
+    client.update(stored)
     view = do(db.view(P))
-    view[P + "a"].append({"a set"})
-    assert do(view.wait(client.put(P + "b", "x" * 2000).rev)) and view == {P + "a": [], P + "b": "x" * 2000}
+    for key, inner in ((P + "list", 0), (P + "dict", "in")):
+        for values in (view, view.copy(), dict(view), dict(view.items()), dict(zip(view, view.values(), strict=True))):
+            values[key][inner].append(1)
+        view.get(key).clear()
+    assert view == stored
+    default: list[int] = []
+    assert view.get(P + "missing", default) is default
+
+
+def test_a_fallback_is_copied_and_may_hold_any_object(do: Program, server: FakeServer) -> None:
+    server.answer = lambda _: {"ok": False, "error": "no_leader", "message": "No leader.", "retry": True}
+    marker = object()
+    fallback = {P + "a": [marker, {"in": []}]}
+    view = do(do.connect(server.address, discover=False).view(P, fallback=fallback, timeout_s=0.05))
+    for values in (fallback, view, view.copy()):
+        values[P + "a"][1]["in"].append(1)
+    assert view[P + "a"] == [marker, {"in": []}]
+
+
+def test_a_view_refuses_a_key_without_its_prefix(do: Program, db: Any, client: ddb.Client) -> None:
+    client.put("flags/dark", True)
+    view = do(db.view("flags/"))
+    with pytest.raises(errors.BadRequest, match=r"view\.get\('flags/dark', False\)"):
+        view.get("dark", False)
+    with pytest.raises(errors.BadRequest, match="'flags/dark' in view"):
+        _ = "dark" in view
+    with pytest.raises(KeyError, match=r"view\['flags/dark'\]"):
+        view["dark"]
+    assert ChainMap(view, {"other": 1})["other"] == 1 and view.copy().get("other") is None
+    assert view.get(None) is None and 5 not in view and do(db.view("")).get("dark") is None
 
 
 def test_a_closed_view_frees_its_keys_without_the_garbage_collector(client: ddb.Client) -> None:

@@ -6,6 +6,7 @@ Invariants:
 - Python builds `dict(view)` from many reads: it lists the keys, and then looks each one up. A loop `for key in view`
   does much the same. So an iteration *pins* its snapshot, and that answers the caller's lookups of the very string
   objects that the iteration has yielded. No other read is affected. A pin ends at `wait`, and after about PIN_S.
+- No reader gets a list or dict that a snapshot holds, only a copy of it.
 - A view that can't be kept current says so. Without a cluster, `age_s` grows. If the cluster refuses the view, or the
   view is closed, reads raise an error.
 """
@@ -13,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import copy
+import marshal
 import math
 import threading
 import weakref
@@ -35,6 +37,7 @@ PIN_S: Final = 1.0
 PIN_PER_KEY_S: Final = 5e-5  # a pin lasts this much longer for each key, because its caller must look all of them up
 CHECK_S: Final = 1.0  # how often a read checks that the background task still runs
 WATCH_S: Final = 0.01  # `wait` gives the watch this long to send a revision, before it has the view ask for it
+_CONTAINERS: Final = frozenset({list, dict})
 
 
 @dataclass(slots=True)
@@ -53,8 +56,8 @@ class Pin:
 
 @explains_keywords
 class View(Mapping[str, Any]):
-    """The read-only mapping that `Client.view` returns. Any task can read it, without waiting for the network. Values
-    are shared between readers, so don't modify them.
+    """The read-only mapping that `Client.view` returns. Any task can read it, without waiting for the network. Each
+    read of a list or dict returns a new copy. Keys include the prefix; `get` and `in` raise `BadRequest` for others.
 
     Reads raise `TooLarge` while the prefix exceeds the size limit, `Forbidden` or `Unauthorized` while access is
     denied, and `BadRequest` once the view is closed.
@@ -63,6 +66,7 @@ class View(Mapping[str, Any]):
     def __init__(self, db: Core, prefix: str) -> None:
         self._follower = Follower(RecipeSupport(db).connections, prefix)
         self._db = db
+        self._prefix = prefix
         # By caller: the pin of a loop, for its current key, and the pin of a finished listing of all keys.
         self._loops: dict[object, Pin] = {}
         self._listings: dict[object, Pin] = {}
@@ -84,7 +88,7 @@ class View(Mapping[str, Any]):
         if outside := [key for key in fallback or () if not (isinstance(key, str) and key.startswith(follower.prefix))]:
             raise BadRequest(f"The key {outside[0]!r} in `fallback` must begin with the prefix {follower.prefix!r}.")
         self._db.enter(follower)
-        await follower.open(timeout_s, read == "stale", fallback)
+        await follower.open(timeout_s, read == "stale", None if fallback is None else _copies(dict(fallback)))
         resume_after_fork(follower)
         return self
 
@@ -94,22 +98,44 @@ class View(Mapping[str, Any]):
         """Return the value, or raise `KeyError`."""
         follower = self._follower
         if time.monotonic() < follower.check_at and not (self._loops or self._listings):
-            return follower.snapshot.values[key]
-        return self._values_for(key)[key]
+            values = follower.snapshot.values
+        else:
+            values = self._values_for(key)
+        try:
+            value = values[key]
+        except KeyError:
+            if isinstance(key, str) and not key.startswith(self._prefix):
+                raise KeyError(self._outside(key, "view[{}]")) from None
+            raise
+        return _copy(value) if type(value) is dict or type(value) is list else value
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if there is no such key."""
         follower = self._follower
         if time.monotonic() < follower.check_at and not (self._loops or self._listings):
-            return follower.snapshot.values.get(key, default)
-        return self._values_for(key).get(key, default)
+            values = follower.snapshot.values
+        else:
+            values = self._values_for(key)
+        if key in values:
+            value = values[key]
+            return _copy(value) if type(value) is dict or type(value) is list else value
+        if isinstance(key, str) and not key.startswith(self._prefix):
+            raise BadRequest(self._outside(key, "view.get({}, {!r:.60})", default))
+        return default
 
     def __contains__(self, key: object) -> bool:
         """Whether the key exists."""
         follower = self._follower
-        if time.monotonic() < follower.check_at:
-            return key in follower.snapshot.values
-        return key in self._values()
+        if key in (follower.snapshot.values if time.monotonic() < follower.check_at else self._values()):
+            return True
+        if isinstance(key, str) and not key.startswith(self._prefix):
+            raise BadRequest(self._outside(key, "{} in view"))
+        return False
+
+    def _outside(self, key: str, line: str, *arguments: object) -> str:
+        """The message for a lookup of `key`, which lacks the prefix. `line` is the lookup, with a gap for the key."""
+        meant = line.format(repr(self._prefix + key), *arguments)
+        return f"The view of {self._prefix!r} can never have {key!r}, because keys include the prefix. Write `{meant}`."
 
     def __len__(self) -> int:
         """The number of keys."""
@@ -140,11 +166,11 @@ class View(Mapping[str, Any]):
 
     def items(self) -> ItemsView[str, Any]:
         """Return a consistent snapshot of the (key, value) pairs."""
-        return self._values().items()
+        return _copies(self._values()).items()
 
     def values(self) -> ValuesView[Any]:
         """Return a consistent snapshot of the values."""
-        return self._values().values()
+        return _copies(self._values()).values()
 
     def copy(self) -> dict[str, Any]:
         """Return a snapshot as a plain `dict`. Use it to read several keys consistently.
@@ -154,7 +180,7 @@ class View(Mapping[str, Any]):
         ...     limits.copy()
         {'limits/high': 9, 'limits/low': 1}
         """
-        return self._values().copy()
+        return _copies(self._values())
 
     @property
     def rev(self) -> int:
@@ -280,6 +306,23 @@ class View(Mapping[str, Any]):
         if error is not None:
             follower.check_at = -math.inf
             raise copy.copy(error)  # each raise would add to the traceback of a shared error
+
+
+def _copy(value: Any) -> Any:
+    """Return a deep copy of the lists and dicts in `value`."""
+    try:
+        return marshal.loads(marshal.dumps(value, 2))  # later versions spend time on finding shared objects
+    except ValueError:  # a fallback may hold objects of any class
+        if type(value) is dict:
+            return {name: _copy(inner) for name, inner in value.items()}
+        return [*map(_copy, value)] if type(value) is list else value
+
+
+def _copies(values: dict[str, Any]) -> dict[str, Any]:
+    """Like `_copy` for all keys of a view, but faster."""
+    if _CONTAINERS.isdisjoint(map(type, values.values())):
+        return values.copy()
+    return dict(zip(values, _copy([*values.values()]), strict=True))
 
 
 def _caller() -> object:

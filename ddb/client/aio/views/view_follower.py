@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from ddb import strict_json
 from ddb.client import requests, results
+from ddb.client.aio.listings import BYTES_MAX, KEYS_MAX
 from ddb.client.aio.watch import Feed
 from ddb.client.results import Columns, Event
 from ddb.client.runtime.aio import Background, Monitor, can_start_background, stop_all
@@ -28,14 +29,12 @@ from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.routing import failover_s
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countdown
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
+from ddb.errors import Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
 from ddb.protocol.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.util import real_time as time
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
-KEYS_MAX: Final = 100_000
-BYTES_MAX: Final = 64 << 20  # of keys and values, as JSON
 CONFIRM_S: Final = 1.0  # how often the follower asks the cluster for its revision
 BEHIND_S: Final = 2.0  # the watch leaves a node that has not reached such a revision after this long
 REQUEST_S: Final = 5.0  # a request in the background gets at least this long, however short the client's timeout is
@@ -84,10 +83,7 @@ class Snapshot:
 
     def _holding(self, values: dict[str, Any], sizes: dict[str, int], size: int) -> Snapshot:
         if size > BYTES_MAX:
-            try:
-                sizes = {key: sizes.get(key) or _size(key, value) for key, value in values.items()}
-            except BadRequest:
-                raise Compacted("The program has modified a value, so the view must load its keys again.") from None
+            sizes = {key: sizes.get(key) or _size(key, value) for key, value in values.items()}
             size = sum(sizes.values())
         _check_limits(len(values), size)
         return replace(self, values=values, sizes=sizes, size=size)
