@@ -63,4 +63,9 @@ BREAKS = [
     Break("key,value,type", "key,value,kind"),
     Break("ddb export FILE", "ddb export FILE && chmod 640 FILE"),
     Break("ddb sim --faults mute", "ddb sim --faults one-way"),
+    Break("if db.get(key):", "if db.get(key) is not None:"),
+    Break("db.scan(prefix)", "db.scan(prefix, limit=1000)"),
+    Break("db.items(prefix)", "db.scan_all(prefix)"),
+    Break("db.count(prefix, limit=1)", "db.count(prefix)"),
+    Break("view.get(key)", "view.get(key) if key.startswith(prefix) else None"),
 ]

@@ -684,7 +684,7 @@ async def test_calls_go_on_if_the_migrating_program_dies(sim):
     await old.call(Journal.add, "a")
     sim.set_round_trip("other", 0.05)
     sim.start(migrate(), on="other")
-    while not await sim.connect().get(old._log._pause_key):
+    while await sim.connect().get(old._log._pause_key) is None:
         await asyncio.sleep(0.02)
     sim.kill("other")
     with sim.takes(replicated_log.PAUSE_TTL_S - 0.3, replicated_log.PAUSE_TTL_S + 0.7):

@@ -39,7 +39,8 @@ class Barrier(Holdable):
 
     def _hold_for(self, holder: object, is_block: bool = False) -> None:
         lost = None if is_block else self._hold_of(holder)
-        if lost is not None and not lost.lost and self._db.get(lost.key):  # somebody may have cleared it
+        # Somebody may have cleared it.
+        if lost is not None and not lost.lost and self._db.get(lost.key) is not None:
             return
         if self.ttl_s is None:
             self._hold_for_ever(holder, lost)

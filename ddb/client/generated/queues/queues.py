@@ -191,7 +191,7 @@ class Queue(ExactlyOnceRecipe):
         for item in dead:
             if key := parse(item.key):
                 info = info_from(infos.get(key.within(INFO)))
-                if info.error or self._db.get(item.key):  # otherwise it has left between the two reads
+                if info.error or self._db.get(item.key) is not None:  # or it has left between the reads
                     failed.append(
                         FailedItem(key.number, item.value, info.attempts, info.error, traceback=info.traceback)
                     )
