@@ -54,7 +54,7 @@ def three(shared: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
             server.start()
     shared.wait_ready(30)
     with ddb.connect(shared.addresses, timeout_s=30) as db:
-        db.delete_prefix("")
+        db.delete_prefix("", all_keys=True)
     yield shared
     if request.node.stash.get(failed_key, False):
         shared.print_logs()

@@ -192,3 +192,11 @@ def test_the_children_of_a_prefix_are_listed_once_each(client: Client) -> None:
 def test_the_result_of_incr_stays_a_number_in_a_dataclass(client: Client) -> None:
     record = dataclasses.make_dataclass("Record", ["id"])(client.incr("n"))
     assert dataclasses.asdict(record) == {"id": 1}
+
+
+def test_an_empty_prefix_deletes_all_keys_only_if_the_call_says_so(do, client):
+    db = do.connect(client.servers)
+    client.update({"a": 1, "b/c": 2})
+    with pytest.raises(errors.BadRequest, match="all_keys=True"):
+        do(db.delete_prefix(""))
+    assert do(db.delete_prefix("b", all_keys=True)) == 1 and do(db.delete_prefix("", all_keys=True)) == 1

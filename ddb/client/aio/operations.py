@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from typing import Any, overload
+from typing import Any, Final, overload
 
 from ddb.client import requests, results
 from ddb.client.aio.listings import Listing
@@ -26,8 +26,10 @@ from ddb.client.runtime.aio import Dictionary
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.timeouts import countdown
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest, DdbError
+from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.protocol.commands import SCAN_LIMIT_MAX, prefix_end
+
+GUARDED_BATCH_KEYS: Final = 2000  # as many keys as a transaction may delete in one range
 
 
 @explains_keywords
@@ -303,8 +305,8 @@ class Operations(Dictionary):
         """
         return await self._ask(requests.txn(if_, then, else_), results.txn_result, timeout_s)
 
-    async def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
-        """Delete all keys under `prefix` and return the number deleted.
+    async def delete_prefix(self, prefix: str, *, all_keys: bool = False, timeout_s: float | None = None) -> int:
+        """Delete all keys under `prefix` and return the number deleted. An empty prefix requires `all_keys`.
 
         Keys are deleted in batches, in key order, and `timeout_s` applies to each batch. If the call fails, repeat it
         to delete the rest. A batch that gets no reply is retried, so the count may be too low. Nothing is deleted after
@@ -314,18 +316,34 @@ class Operations(Dictionary):
         >>> await db.delete_prefix("a/"), await db.count()
         (2, 1)
         """
-        request = {"op": "delete_range", "prefix": prefix}
+        if prefix == "" and not all_keys:
+            raise BadRequest("The prefix is empty, so this would delete all keys. To do that, pass `all_keys=True`.")
         removed = 0
+        keys_max = None
         more = True
         while more:
             try:
-                deleted, more = await self._ask(request, lambda reply: (reply["deleted"], reply["more"]), timeout_s)
+                deleted, more = await self._delete_some(prefix, keys_max, timeout_s)
+                removed += deleted
             except DdbError as error:
+                # A guarded batch is a transaction, which fails instead of stopping at its size limit.
+                if isinstance(error, TooLarge) and keys_max != 1:
+                    keys_max = max(keys_max // 4, 1) if keys_max else GUARDED_BATCH_KEYS
+                    continue
                 if removed:  # an earlier step has taken effect
                     error.definite = False
                 raise
-            removed += deleted
         return removed
+
+    async def _delete_some(self, prefix: str, keys_max: int | None, timeout_s: float | None) -> tuple[int, bool]:
+        """Delete the first keys under `prefix`. Returns their number, and whether more are left."""
+        end = None
+        if keys_max is not None:
+            scan = requests.columns(prefix, limit=keys_max + 1, keys_only=True)
+            end = next(iter((await self._ask(scan, results.columns, timeout_s)).keys[keys_max:]), None)
+        request = given(op="delete_range", prefix=prefix, end=end)
+        deleted, more = await self._ask(request, lambda reply: (reply["deleted"], reply["more"]), timeout_s, None, True)
+        return deleted, more or end is not None
 
     async def history(
         self,

@@ -287,6 +287,14 @@ def test_the_blocking_client_guards_only_the_thread_of_the_block(client):
     assert client[KEY] == 1
 
 
+@pytest.mark.parametrize(("count", "size"), [(4100, 1), (12, 1_000_000)])
+def test_a_guarded_deletion_of_a_prefix_may_exceed_the_size_of_a_transaction(client, count, size):
+    client.update({f"k/{number}": "x" * size for number in range(count)} | {"k0": 1})
+    with client.lock(NAME, 60):
+        assert client.delete_prefix("k/") == count
+    assert [*client.keys("k")] == ["k0"]
+
+
 @simulated()
 async def test_a_job_cannot_write_after_its_lock_is_lost(sim):
     async def job():

@@ -19,7 +19,7 @@ class Total:
 
 
 with ddb.connect(sys.argv[1], timeout_s=60) as db:
-    db.delete_prefix("")
+    db.delete_prefix("", all_keys=True)
     with db.lock("l"), db.barrier("b"), db.pipeline() as pipe:
         pipe.put("city", '"🎉\\')
     with db.view("city") as view:

@@ -22,7 +22,7 @@ if when == "early":
 
 green = importlib.import_module(library)
 VALUE = ['"\\', 10**30, "😀"] * 5000
-db.delete_prefix("")
+db.delete_prefix("", all_keys=True)
 assert db.counter("c").incr() == 1
 
 

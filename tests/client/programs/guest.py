@@ -75,7 +75,7 @@ def handle(number, frame):
 def run_examples(modules, connect):
     for name, text in (example for module in modules for example in examples.examples_of(module)):
         if ">>>" in text:
-            db.delete_prefix("")
+            db.delete_prefix("", all_keys=True)
             with changing(name), contextlib.closing(asyncio.new_event_loop()) as loop:
                 client = connect(SERVER, **OPTIONS)
                 examples.check(text, {"db": client, "servers": SERVER, "connect": connect}, loop)

@@ -787,7 +787,7 @@ def test_an_export_or_mirror_round_trip_preserves_call_order(alone, db, tmp_path
     with node_alone(tmp_path) as node, ddb.connect(node.address, timeout_s=HANG_S) as other:
         copy(alone.addresses, node.address)
         add_all(journal(other), range(FEW + 5, FEW + 10))
-        db.delete_prefix("")
+        db.delete_prefix("", all_keys=True)
         copy(node.address, alone.addresses)
     assert journal(db).read() == Journal(list(range(FEW + 10)))
 

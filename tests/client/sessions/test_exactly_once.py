@@ -75,7 +75,7 @@ def test_each_kind_of_write_is_applied_once_if_its_reply_is_lost(do: Program, db
     lease = do(db.lease(600))
     assert [info.id for info in do(db.leases())] == [lease.id]
     do(db.lease_revoke(lease.id))
-    do(db.delete_prefix(""))
+    do(db.delete_prefix("", all_keys=True))
     assert do(db.count()) == 0 and len(relay.opened) == 1
 
 

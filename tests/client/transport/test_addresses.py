@@ -56,7 +56,7 @@ def far(alone: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
 @pytest.mark.usefixtures("patient")
 def test_a_client_stays_in_the_cluster_that_it_was_given(do: Program, far: Cluster, client: ddb.Client) -> None:
     db, before = do.connect(far.addresses), client.status()["log"]["last"]
-    do(db.delete_prefix(""))
+    do(db.delete_prefix("", all_keys=True))
     watches = [do(db.watch("k")) for _ in range(3)]
     assert client.servers[0] in db.servers
     do(db.put("k", VALUE))

@@ -49,7 +49,7 @@ def back_up(client: Client, run: Run, values: dict[str, Any], name: str = "b.db"
     for key, value in values.items():
         client.put(key, value)
     assert run("backup", name)[0] == 0
-    client.delete_prefix("")
+    client.delete_prefix("", all_keys=True)
     return Path(name)
 
 

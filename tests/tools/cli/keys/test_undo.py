@@ -92,7 +92,7 @@ def test_puts_and_deletes_are_undone_and_so_is_the_undo(client: Client, run: Run
 
     def mistakes() -> None:
         client.put("g", True)
-        client.delete_prefix("")
+        client.delete_prefix("", all_keys=True)
         put_all(client, {"d": "again", "new": 1, "brief": 1})
         client.delete("brief")
 
@@ -143,7 +143,7 @@ def test_on_a_terminal_del_prints_the_undo_command_and_undo_asks_for_confirmatio
 
 def test_keys_that_have_changed_since_are_named_and_nothing_is_written(client: Client, run: Run) -> None:
     put_all(client, {"a": 1, "b": 1, "c": 1})
-    revisions = span(client, lambda: client.delete_prefix(""))
+    revisions = span(client, lambda: client.delete_prefix("", all_keys=True))
     client.put("a", True)
     client.put("b", 2)
     latest = client.delete("b").rev
@@ -167,7 +167,7 @@ def test_a_key_that_changes_after_the_plan_is_refused_too(
     alone: Cluster, client: Client, run: Run, option: str, code: int, after: Message
 ) -> None:
     put_all(client, {"a": 1, "b": 1})
-    revisions = span(client, lambda: client.delete_prefix(""))
+    revisions = span(client, lambda: client.delete_prefix("", all_keys=True))
 
     def answer(request: Message) -> Message:
         if request["op"] == "txn":
@@ -219,7 +219,7 @@ def test_time_spent_at_the_prompt_is_deducted_from_restored_ttls(
 ) -> None:
     client.put("hour", 1, ttl_s=3600)
     client.put("minutes", 1, ttl_s=600)
-    revisions = span(client, lambda: client.delete_prefix(""))
+    revisions = span(client, lambda: client.delete_prefix("", all_keys=True))
 
     def slowly(*_: object) -> bool:
         monkeypatch.setattr("ddb.tools.cli.keys.undo_plan.time", mock.Mock(monotonic=lambda: time.monotonic() + 1000))
@@ -328,7 +328,7 @@ def test_an_interrupted_undo_resumes_and_applies_each_batch_once_despite_lost_re
     monkeypatch.setattr(undo, "OPERATIONS_MAX", 2)
     values = dict.fromkeys("abcde", 1)
     put_all(client, values)
-    revisions = span(client, lambda: client.delete_prefix(""))
+    revisions = span(client, lambda: client.delete_prefix("", all_keys=True))
     with Relay(alone.nodes[0]) as relay:
         relay.answer = lambda one: failure("forbidden") if one.get("seq") == 2 else relay.passed_on(one)
         code, _, err = run("undo", revisions, "--yes", "--server", relay.address)
@@ -353,9 +353,9 @@ def test_an_interrupted_undo_leaves_its_values_in_a_private_file_and_a_complete_
     monkeypatch.setattr(undo, "OPERATIONS_MAX", 2)
     for key, value in ODD.items():
         client.put(key, value)
-    assert run("undo", span(client, lambda: client.delete_prefix("")), "--yes")[0] == 0
+    assert run("undo", span(client, lambda: client.delete_prefix("", all_keys=True)), "--yes")[0] == 0
     assert not list(temporary.iterdir())
-    revisions = span(client, lambda: client.delete_prefix(""))
+    revisions = span(client, lambda: client.delete_prefix("", all_keys=True))
     with Relay(alone.nodes[0]) as relay:
         relay.answer = lambda one: failure("forbidden") if one.get("seq") == 2 else relay.passed_on(one)
         said = run("undo", revisions, "--yes", "--server", relay.address)[2]
@@ -370,7 +370,7 @@ def test_a_value_too_deeply_nested_for_a_transaction_is_restored_separately(clie
     values = {"a": 1, "deep": json.loads("[" * 127 + "]" * 127), "z": 1}
     for key, value in values.items():
         client.put(key, value)
-    assert run("undo", span(client, lambda: client.delete_prefix("")), "--yes")[::2] == (0, "")
+    assert run("undo", span(client, lambda: client.delete_prefix("", all_keys=True)), "--yes")[::2] == (0, "")
     assert rows(client) == values
 
 
@@ -523,7 +523,7 @@ def test_a_delayed_undo_write_does_not_extend_any_ttl(
 ) -> None:
     client.put("hour", 1, ttl_s=3600)
     client.put("minutes", 1, ttl_s=600)
-    revisions = span(client, lambda: client.delete_prefix(""))
+    revisions = span(client, lambda: client.delete_prefix("", all_keys=True))
     send = undo._send
 
     def slowly(*arguments: Any) -> int | None:
