@@ -16,10 +16,12 @@ A changed *original* is spared in these cases:
 from __future__ import annotations
 
 import contextlib
+import marshal
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from ddb.client.copies import SCALARS, copy_like, fingerprint, is_same
+from ddb.client.values import as_dict
 from ddb.errors import BadRequest
 
 REPLACED_MAX: Final = 20  # of a key's replaced puts, older ones are compared early and forgotten
@@ -41,7 +43,7 @@ class Originals:
     """The originals of one transaction or task."""
 
     def __init__(self) -> None:
-        self._reads: list[tuple[str, Any, bytes | None]] = []  # keys, their values, and the values' fingerprints
+        self._reads: list[tuple[dict[str, Any], bytes]] = []  # the containers of each read, and their fingerprint
         self._written_after: dict[str, int] = {}  # by key: the number of `_reads` at its latest write
         self._latest: dict[str, _Put] = {}
         self._read_back: dict[str, Any] = {}  # by key: what the program has got when it read the latest put back
@@ -51,7 +53,9 @@ class Originals:
 
     def note_reads(self, values: Mapping[str, Any]) -> None:
         """Note the `values` that the program gets for these keys, before it can change them."""
-        self._reads += [(key, one, fingerprint(one)) for key, one in values.items() if isinstance(one, (dict, list))]
+        containers = {key: one for key, one in values.items() if isinstance(one, (dict, list))}
+        if containers and (before := _fingerprint_of_all(containers)):
+            self._reads.append((containers, before))
 
     def note_write(self, write: Mapping[str, Any], original: Any) -> None:
         """Note a put, a delete or an enqueue that has passed its check. `write` has the copy of the `original`."""
@@ -95,8 +99,11 @@ class Originals:
         """Each key whose change would be lost, and what the program had done with its value before the change."""
         changed_reads = [
             (key, value)
-            for number, (key, value, before) in enumerate(self._reads)
-            if number >= self._written_after.get(key, 0) and before and before != fingerprint(value)
+            for number, (containers, before) in enumerate(self._reads)
+            if any(number >= self._written_after.get(key, 0) for key in containers)
+            if before != _fingerprint_of_all(containers)
+            for (key, value), old in zip(containers.items(), marshal.loads(before), strict=True)
+            if number >= self._written_after.get(key, 0) and fingerprint(value) != fingerprint(old)
         ]
         replaced = [put for puts in self._replaced.values() for put in puts]
         changed_puts = _changed([*replaced, *self._latest.values()])
@@ -116,6 +123,11 @@ class Originals:
                 _drop_written(unwritten, put.original, put.kept)
         for key in unwritten.values():
             yield key, "read"
+
+
+def _fingerprint_of_all(containers: dict[str, Any]) -> bytes | None:
+    """One fingerprint for a whole range is much quicker than one for each of its values."""
+    return fingerprint([*map(as_dict, containers.values())])
 
 
 def _drop_written(unwritten: dict[int, str], original: Any, kept: Any) -> None:

@@ -110,7 +110,7 @@ class View(Mapping[str, Any]):
             if isinstance(key, str) and not key.startswith(self._prefix):
                 raise KeyError(self._outside(key, "view[{}]")) from None
             raise
-        return _copy(value) if type(value) is dict or type(value) is list else value
+        return value if value is True or value is False or type(value) not in _CONTAINERS else _copy(value)
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if there is no such key."""
@@ -120,8 +120,8 @@ class View(Mapping[str, Any]):
         else:
             values = self._values_for(key)
         if key in values:
-            value = values[key]
-            return _copy(value) if type(value) is dict or type(value) is list else value
+            value = values[key]  # a flag is the most common value, and the quickest to recognize
+            return value if value is True or value is False or type(value) not in _CONTAINERS else _copy(value)
         if isinstance(key, str) and not key.startswith(self._prefix):
             raise BadRequest(self._outside(key, "view.get({}, {!r:.60})", default))
         return default
