@@ -46,9 +46,9 @@ def check_function(
             with contextlib.suppress(ValueError):  # a built-in function may have no signature
                 as_text = annotationlib.Format.STRING  # an annotation may name what only the type checker knows
                 inspect.signature(function, follow_wrapped=False, annotation_format=as_text).bind(*range(arguments))
-        except TypeError as error:
+        except TypeError:
             wanted = {0: "a call without arguments", 1: "one argument"}.get(arguments, f"{arguments} arguments")
-            raise BadRequest(f"{name} must accept {wanted}: {error}.") from None
+            raise BadRequest(f"{name} must accept {wanted}.") from None
 
 
 def check_result[T](name: str, result: T) -> T:

@@ -27,7 +27,7 @@ def require(holds: Holds) -> None:
     """Raise LockLost if one of `holds` may have been lost."""
     for hold, title in holds.items():
         if hold.lost:
-            hold.lose()
+            hold.refuse()
             raise LockLost(f"The {title} was lost; another client may now hold it.")
 
 
@@ -118,7 +118,7 @@ def _refusal(suspects: Holds, is_repeated: bool) -> LockLost:
     """The error for a write that was refused because at least one of the `suspects` is lost."""
     lost = {hold: title for hold, title in suspects.items() if hold.lost or len(suspects) == 1}
     for hold in lost:
-        hold.lose()
+        hold.refuse()
     error = LockLost(f"The write was refused because the {' or the '.join((lost or suspects).values())} was lost.")
     error.definite = not is_repeated
     return error

@@ -213,11 +213,12 @@ def test_without_a_limit_a_result_may_be_as_large_as_a_view(
     do: Program, db: Any, client: ddb.Client, tune: Any, name: str, size: int
 ) -> None:
     first = min(client.put(key, value).rev for key, value in ACCOUNTS.items())
-    for read in (lambda: db.scan(P), lambda: db.history(prefix=P, from_rev=first)):
+    reads = {r"`limit`.*`scan_all`": lambda: db.scan(P), r"`limit`\.": lambda: db.history(prefix=P, from_rev=first)}
+    for advice, read in reads.items():
         tune(**{name: size})
         assert len([*do(read())]) == 25
         tune(**{name: size - 1})
-        with pytest.raises(errors.TooLarge, match=r"`limit`.*`scan_all`"):
+        with pytest.raises(errors.TooLarge, match=advice):
             do(read())
 
 

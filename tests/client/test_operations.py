@@ -197,6 +197,7 @@ def test_the_result_of_incr_stays_a_number_in_a_dataclass(client: Client) -> Non
 def test_an_empty_prefix_deletes_all_keys_only_if_the_call_says_so(do, client):
     db = do.connect(client.servers)
     client.update({"a": 1, "b/c": 2})
-    with pytest.raises(errors.BadRequest, match="all_keys=True"):
-        do(db.delete_prefix(""))
+    for prefix, options in (("", {}), (None, {}), ("", {"all_keys": "false"})):
+        with pytest.raises(errors.BadRequest, match="all_keys=True"):
+            do(db.delete_prefix(prefix, **options))
     assert do(db.delete_prefix("b", all_keys=True)) == 1 and do(db.delete_prefix("", all_keys=True)) == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import operator
+from collections.abc import AsyncIterator, Iterator
 from decimal import Decimal
 from typing import Any
 from unittest import mock
@@ -49,3 +50,28 @@ def test_listings_and_pipelined_calls_have_no_truth_value(do: Program, alone: Cl
             with pytest.raises(TypeError, match=f"Use its `{advice}`"):
                 test(result)
     assert {later: "k"}[later] == "k" and later in [None, later]
+
+
+@pytest.mark.parametrize("method", ["keys", "values", "items", "scan_all", "children"])
+def test_an_iterator_over_a_range_has_no_truth_value(do: Program, client: ddb.Client, method: str) -> None:
+    client.update({"a/1": 1, "a/2": 2})
+    found = getattr(do.connect(client.servers), method)("a/")
+    with pytest.raises(TypeError, match=r"db\.count\(prefix\)"):
+        bool(found)
+    assert isinstance(found, Iterator if do.module is ddb else AsyncIterator)
+    first = next(found) if do.module is ddb else do(anext(found))
+    assert first == next(getattr(client, method)("a/"))
+    do(found.close() if do.module is ddb else found.aclose())
+
+
+def test_a_range_in_a_transaction_has_no_truth_value(client: ddb.Client) -> None:
+    with pytest.raises(TypeError, match="no truth value"):
+        client.transact(lambda tx: bool(tx.items("a/")))
+
+
+def test_keys_refuses_only_the_usual_patterns(client: ddb.Client) -> None:
+    client.update({"a/*b": 1, "2*3": 6})
+    for pattern in ("*", "a/*", "a:*"):
+        with pytest.raises(ddb.BadRequest, match=rf"Write `keys\('{pattern[:-1]}'\)`"):
+            list(client.keys(pattern))
+    assert list(client.keys("2*")) == ["2*3"] and [item.key for item in client.scan("a/*")] == ["a/*b"]

@@ -36,6 +36,7 @@ BREAKS = [
     Break('db.put("state", "stopped")', 'other_db.put("state", "stopped")'),
     Break("lock.release()", "with contextlib.suppress(ddb.LockLost): lock.release()"),
     Break('db.lock("a")', 'db.lock("a", wait_s=3600)'),
+    Break('db.keys("user/*")', 'db.keys("user/")'),
     Break('db.watch("flags/")', 'db.watch(prefix="flags/")'),
     Break('db.delete_prefix("")', 'db.delete_prefix("", all_keys=True)'),
     Break('ddb.Lock(db, "a", 1, 30)', 'db.lock("a", 30)'),

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Final, overload
 
 from ddb.client import requests, results
+from ddb.client.aio.iterators import iterates_range
 from ddb.client.aio.listings import Listing
 from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import prefetched_in
@@ -193,6 +194,7 @@ class Operations(Dictionary):
         )
         return results.read(request, results.scan_result, await self._list(request, limit, timeout_s))
 
+    @iterates_range
     async def scan_all(
         self,
         prefix: str | None = None,
@@ -316,7 +318,7 @@ class Operations(Dictionary):
         >>> await db.delete_prefix("a/"), await db.count()
         (2, 1)
         """
-        if prefix == "" and not all_keys:
+        if not prefix and all_keys is not True:
             raise BadRequest("The prefix is empty, so this would delete all keys. To do that, pass `all_keys=True`.")
         removed = 0
         keys_max = None
@@ -375,6 +377,7 @@ class Operations(Dictionary):
 
     # ------------------------------------------------------ as in a mapping
 
+    @iterates_range
     async def keys(self, prefix: str | None = None) -> AsyncIterator[str]:
         """Iterate over the keys under `prefix`, as of one revision. See `items` for large ranges.
 
@@ -382,10 +385,16 @@ class Operations(Dictionary):
         >>> [key async for key in db.keys()]
         ['a', 'b']
         """
+        if isinstance(prefix, str) and (prefix == "*" or prefix.endswith(("/*", ":*"))):
+            raise BadRequest(
+                f"`keys` takes a prefix, not a pattern. Write `keys({prefix[:-1]!r})`. If your keys really contain "
+                f"that star, use `scan({prefix!r})`."
+            )
         async for page in Listing(self.call, requests.columns(prefix, keys_only=True)).parts():
             for key in page.keys:
                 yield key
 
+    @iterates_range
     async def values(self, prefix: str | None = None) -> AsyncIterator[Any]:
         """Iterate over the values under `prefix`, as of one revision. See `items` for large ranges.
 
@@ -397,6 +406,7 @@ class Operations(Dictionary):
             for value in page.values:
                 yield value
 
+    @iterates_range
     async def items(self, prefix: str | None = None) -> AsyncIterator[tuple[str, Any]]:
         """Iterate over the (key, value) pairs under `prefix`, as of one revision.
 
@@ -411,6 +421,7 @@ class Operations(Dictionary):
             for pair in zip(page.keys, page.values, strict=True):
                 yield pair
 
+    @iterates_range
     async def children(self, prefix: str = "") -> AsyncIterator[str]:
         """Iterate over the immediate children of the directory `prefix`. Names ending in `/` are subdirectories.
 

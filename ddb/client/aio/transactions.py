@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from ddb.client import deferred, requests
 from ddb.client.aio.core import Core
+from ddb.client.aio.iterators import RangeIterator, iterates_range
 from ddb.client.aio.queues.queues import Queue, enqueuing
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Condition, HasId
@@ -91,6 +92,7 @@ class Attempt(Subscripts):
             self._remember({key: item})
         return self._items.get(key)
 
+    @iterates_range
     async def items(self, prefix: str) -> AsyncIterator[tuple[str, Any]]:
         """Iterate over the (key, value) pairs under `prefix`. The transaction is retried if another client adds,
         changes or deletes any of them. A transaction can read up to 20 prefixes.
@@ -287,6 +289,7 @@ class Attempt(Subscripts):
                 "The function returned a coroutine, so nothing was written. The blocking client needs a plain `def`. "
                 "With ddb.aio, an `await` is missing."
             )
+        result = result.generator if isinstance(result, RangeIterator) else result
         frame = result.gi_frame if inspect.isgenerator(result) else None
         frame = result.ag_frame if inspect.isasyncgen(result) else frame
         if frame is not None and any(variable is self for variable in frame.f_locals.values()):

@@ -56,9 +56,9 @@ class Listing:
             results.read(self._request, self._add, first)
         self._read_ahead(timeout_s)
         if self._is_full:
+            other = ", or iterate over the keys with `scan_all`" if self._request["op"] == "scan" else ""
             raise TooLarge(
-                f"The result has more than {KEYS_MAX:,} entries or {BYTES_MAX >> 20} MiB. Pass a `limit`, or iterate "
-                "over the keys with `scan_all`."
+                f"The result has more than {KEYS_MAX:,} entries or {BYTES_MAX >> 20} MiB. Pass a `limit`{other}."
             )
         return self._reply
 

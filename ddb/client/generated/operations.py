@@ -10,6 +10,7 @@ from collections.abc import Iterator, Callable, Iterable, Mapping
 from typing import Any, Final, overload
 
 from ddb.client import requests, results
+from ddb.client.generated.iterators import iterates_range
 from ddb.client.generated.listings import Listing
 from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import prefetched_in
@@ -196,6 +197,7 @@ class Operations(Dictionary):
         )
         return results.read(request, results.scan_result, self._list(request, limit, timeout_s))
 
+    @iterates_range
     def scan_all(
         self,
         prefix: str | None = None,
@@ -319,7 +321,7 @@ class Operations(Dictionary):
         >>> db.delete_prefix("a/"), db.count()
         (2, 1)
         """
-        if prefix == "" and not all_keys:
+        if not prefix and all_keys is not True:
             raise BadRequest("The prefix is empty, so this would delete all keys. To do that, pass `all_keys=True`.")
         removed = 0
         keys_max = None
@@ -378,6 +380,7 @@ class Operations(Dictionary):
 
     # ------------------------------------------------------ as in a mapping
 
+    @iterates_range
     def keys(self, prefix: str | None = None) -> Iterator[str]:
         """Iterate over the keys under `prefix`, as of one revision. See `items` for large ranges.
 
@@ -385,10 +388,16 @@ class Operations(Dictionary):
         >>> [key for key in db.keys()]
         ['a', 'b']
         """
+        if isinstance(prefix, str) and (prefix == "*" or prefix.endswith(("/*", ":*"))):
+            raise BadRequest(
+                f"`keys` takes a prefix, not a pattern. Write `keys({prefix[:-1]!r})`. If your keys really contain "
+                f"that star, use `scan({prefix!r})`."
+            )
         for page in Listing(self.call, requests.columns(prefix, keys_only=True)).parts():
             for key in page.keys:
                 yield key
 
+    @iterates_range
     def values(self, prefix: str | None = None) -> Iterator[Any]:
         """Iterate over the values under `prefix`, as of one revision. See `items` for large ranges.
 
@@ -400,6 +409,7 @@ class Operations(Dictionary):
             for value in page.values:
                 yield value
 
+    @iterates_range
     def items(self, prefix: str | None = None) -> Iterator[tuple[str, Any]]:
         """Iterate over the (key, value) pairs under `prefix`, as of one revision.
 
@@ -414,6 +424,7 @@ class Operations(Dictionary):
             for pair in zip(page.keys, page.values, strict=True):
                 yield pair
 
+    @iterates_range
     def children(self, prefix: str = "") -> Iterator[str]:
         """Iterate over the immediate children of the directory `prefix`. Names ending in `/` are subdirectories.
 

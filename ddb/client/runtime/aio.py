@@ -257,5 +257,4 @@ class Dictionary(Subscripts):
 
     def __aiter__(self) -> AsyncIterator[str]:
         """`async for key in db` iterates over all keys in order."""
-        keys: AsyncIterator[str] = self.keys()  # type: ignore[attr-defined]
-        return keys
+        return aiter(self.keys())  # type: ignore[attr-defined, no-any-return]

@@ -1,6 +1,7 @@
 """The blocks of locks that the caller is in. Its writes carry their guards (guards.py).
 
 Invariant: a guard applies to one client, thread and process. Tasks inherit it, until its block ends.
+But if one task's refused write ends the block, the others keep the guard, because `asyncio.gather` lets them run on.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ class Held(Protocol):
     def lost(self) -> bool:
         """Whether another program may hold the lock now."""
 
-    def lose(self) -> None:
-        """Note that the program is being told of the loss."""
+    def refuse(self) -> None:
+        """Note that the caller's write is being refused."""
 
 
 class Block:
@@ -44,10 +45,12 @@ class Block:
         self.db = db
         _entered.set((*_entered.get(), self))
 
-    def end(self) -> None:
-        """Stop guarding, also in the tasks that have inherited the block."""
-        self.db = None
-        _entered.set(tuple(block for block in _entered.get() if block.db is not None))
+    def end(self, lost: Held | None = None) -> None:
+        """Stop guarding. The tasks that have inherited the block keep the guard of the hold `lost`, if there is one."""
+        self.hold = lambda: lost
+        if lost is None:
+            self.db = None
+        _entered.set(tuple(block for block in _entered.get() if block.db is not None and block is not self))
 
 
 _entered: Final[contextvars.ContextVar[tuple[Block, ...]]] = contextvars.ContextVar("ddb_guards", default=())

@@ -454,8 +454,7 @@ class Dictionary(Subscripts):
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over all keys in order."""
-        keys: Iterator[str] = self.keys()  # type: ignore[attr-defined]
-        return keys
+        return iter(self.keys())  # type: ignore[attr-defined, no-any-return]
 
     def __len__(self) -> int:
         """The number of keys."""

@@ -251,6 +251,42 @@ async def test_the_guard_ends_with_the_block_or_an_earlier_release_and_tasks_inh
     assert guards_sent(sim) == [1, 0, 0, 0]
 
 
+@pytest.mark.parametrize("is_gathered", [False, True])
+@simulated()
+async def test_tasks_keep_the_guard_only_if_the_refusal_of_another_task_ends_the_block(sim, is_gathered):
+    async def write_late():
+        await asyncio.sleep(1)
+        await db.put(KEY, 1)
+
+    db = sim.connect()
+    with pytest.raises(LockLost, match="refused"):
+        async with db.lock(NAME) as lock:
+            late = asyncio.create_task(write_late())
+            await lose(sim, lock)
+            await (asyncio.gather(db.put("a", 1), late) if is_gathered else db.put("a", 1))
+    await db.put("b", 1)
+    await asyncio.wait([late])
+    assert isinstance(late.exception(), LockLost) == is_gathered == (await db.get(KEY) is None)
+
+
+@pytest.mark.parametrize("way", ["get", "take", "once"])
+@simulated()
+async def test_a_holder_that_has_lost_its_lock_uses_up_no_item_and_no_period(sim, way):
+    db = sim.connect()
+    queue = db.queue("q", attempts_max=1)
+    await queue.put(1)
+    with pytest.raises(LockLost, match="was lost; another client"):
+        async with db.lock(NAME, 1):
+            await freeze(sim)
+            uses = {"get": queue.get, "take": queue.take().__aenter__}
+            await uses.get(way, lambda: db.once("job", job, every_s=3600))()
+    assert await queue.get(0) == 1 and await db.once("job", job, every_s=3600)
+
+
+async def job():
+    pass
+
+
 @simulated()
 async def test_a_release_waits_for_the_guarded_write_of_another_task(sim):
     db = sim.connect()
@@ -310,16 +346,16 @@ async def test_a_job_cannot_write_after_its_lock_is_lost(sim):
     assert await db.put(KEY, 3)
 
 
-@pytest.mark.parametrize(
-    "write", [lambda db, task: task.put(KEY, task.value), lambda db, task: db.put(KEY, task.value)]
-)
+@pytest.mark.parametrize("uses_attempt", [False, True])
 @simulated()
-async def test_a_worker_inside_a_lost_lock_writes_nothing_and_stops(sim, write):
+async def test_a_worker_inside_a_lost_lock_writes_nothing_and_stops(sim, uses_attempt):
     async def work(task):
         if task.value == 2:
             await lose(sim, election)
-        if written := write(db, task):
-            await written
+        if uses_attempt:
+            await db.put(KEY, task.value)
+        else:
+            task.put(KEY, task.value)
 
     db = sim.connect()
     queue = db.queue("q", attempts_max=1)
@@ -327,8 +363,9 @@ async def test_a_worker_inside_a_lost_lock_writes_nothing_and_stops(sim, write):
     with pytest.raises(LockLost, match=r"The election .* was lost"):
         async with db.election(NAME) as election:
             await queue.work(work, stop=asyncio.Event())
-    assert await db.get(KEY, None) == 1 and [item.value for item in await queue.failed()] == [2]
-    assert [await queue.get(1), await queue.get(1)] == [3, 4]
+    failed = [item.value for item in await queue.failed()]
+    assert await db.get(KEY, None) == 1 and failed == [2] * uses_attempt
+    assert failed + [await queue.get(1) for _ in range(await queue.size())] == [2, 3, 4]
 
 
 @simulated()

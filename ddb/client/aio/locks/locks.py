@@ -209,8 +209,8 @@ class Semaphore(Holdable):
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock. If that fails, the client finishes it in the background.
 
-        Raises `LockLost` if the lock was lost, unless your program has already seen that or is handling an exception.
-        Raises `BadRequest` if another task holds it in an `async with` block.
+        Raises `LockLost` if the lock was lost, unless your program is handling an exception, or has learnt of the loss
+        from `lost`, `check` or `on_lost`. Raises `BadRequest` if another task holds it in an `async with` block.
         """
         return self._release(self._holder(), must_be_held=sys.exception() is None)
 
@@ -291,8 +291,8 @@ class Semaphore(Holdable):
         return who and f" It is held by {who}."
 
     @interrupt_safe_exit
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        hold = self._end_block()
+    async def __aexit__(self, kind: type[BaseException] | None, error: object = None, *_: object) -> None:
+        hold = self._end_block(error)
         if hold is None:
             return
         lost = hold.lost

@@ -66,6 +66,7 @@ class Attempt:
         self._limit: TimeLimit | None = None
         self._failed_claim: Claim | None = None  # kept only so that no other worker gets the item
         self._completion: dict[str, Any] | None = None  # the request, once the work has succeeded
+        self._is_refused = False  # whether the completion has failed because a lock around the attempt was lost
         self._fencing: Background | None = None  # disables the guard of that claim
 
     @property
@@ -229,7 +230,9 @@ class Attempt:
         with blocks.writing(holds, this_task()):
             outcome, *taken = await Insisting(self._db, patience).send(completion, *take)
         queue.check_claim(outcome)
-        _reply(guards.unguarded(completion, _reply(outcome)))
+        outcome = guards.unguarded(completion, _reply(outcome))
+        self._is_refused = isinstance(outcome, LockLost)
+        _reply(outcome)
         if following is None or not taken:
             lease.last_requests = []
         # The take gets the same item if it overtakes the completion, and somebody has deleted the first claim.
@@ -261,7 +264,8 @@ class Attempt:
 
     def _not_completed(self, claim: Claim, error: BaseException) -> None:
         """The work has succeeded, but its completion has raised `error`."""
-        if may_pass(error) or isinstance(error, SessionExpired) or was_told_to_stop(error, self.earlier):
+        is_passing = may_pass(error) or isinstance(error, SessionExpired)
+        if is_passing or self._is_refused or was_told_to_stop(error, self.earlier):
             self._release(claim)  # the item is not to blame
             # A block raises the error, so its program may undo the work and expect the item again. A worker doesn't.
             if self.patience is not None and self._completion is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
-from ddb.client import requests, results
+from ddb.client import guards, requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.queues.queue_claim import ClaimLease
@@ -16,6 +16,7 @@ from ddb.client.aio.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage, wai
 from ddb.client.aio.watch import DirectWatch
 from ddb.client.requests import given
 from ddb.client.results import Item, ScanResult
+from ddb.client.runtime.blocks import holds_of
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import from_wire
@@ -93,6 +94,7 @@ class QueueLine(ExactlyOnceRecipe):
         # A consumer that will wait must have tried one take, which shows whether the user has the right to it.
         reads_first = self._support.was_empty.get(self.prefix, not deadline.wait_s)
         while not deadline.is_withdrawn:
+            guards.require(holds_of(self._db))  # a take can't carry a guard
             if not (reads_first and await self._has_nothing_free()):
                 is_taken = await take_first()
                 self.remember(was_empty=not is_taken)

@@ -37,6 +37,7 @@ from ddb.client.transport.timeouts import POLL_S, countdown
 from ddb.errors import BadRequest, LockLost
 
 _log = logging.getLogger("ddb.client")
+_TITLES: Final = {"once": "lock of the job", "rwlock": "read-write lock"}
 # The holds of all objects and clients in this process, by prefix and token.
 _all_holds: Final[weakref.WeakValueDictionary[tuple[str, int], Hold]] = weakref.WeakValueDictionary()
 
@@ -55,6 +56,7 @@ class Hold:
     is_misled: weakref.WeakKeyDictionary[object, bool] = field(default_factory=weakref.WeakKeyDictionary)
     blocks: list[Block] = field(default_factory=list)  # the open blocks of the object that has acquired it
     writers: list[object] = field(default_factory=list)  # the threads that have a write with its guard in flight
+    has_refused_helper: bool = False  # whether the guard has refused the write of a thread other than the holder
 
     @property
     def lost(self) -> bool:
@@ -66,6 +68,11 @@ class Hold:
         """Note that the program is being told of the loss."""
         if self.lease is not None:
             self.lease._see_loss()
+
+    def refuse(self) -> None:
+        """Note that the caller's write is being refused."""
+        self.lose()
+        self.has_refused_helper |= this_task() is not self.holder
 
     @property
     def is_in_block(self) -> bool:
@@ -222,13 +229,13 @@ class Holdable(Recipe):
     def _begin_block(self) -> None:
         """Record that the current thread has entered a `with` block, so that no other thread releases its hold."""
         holder = self._holder()
-        block = Block(holder, f"{self.kind} {self.name!r}", lambda: self._hold_of(holder))
+        block = Block(holder, f"{_TITLES.get(self.kind, self.kind)} {self.name!r}", lambda: self._hold_of(holder))
         with self._state.lock:
             self._blocks.append(block)
         if self._guards_writes:
             block.guard(self._db)
 
-    def _end_block(self) -> Hold | None:
+    def _end_block(self, error: object = None) -> Hold | None:
         """Record that a `with` block ends, and return the hold to release, if any. The program may have released
         the lock within the block, and acquired it again in a helper thread that has ended since. That hold then counts as
         the block's."""
@@ -239,7 +246,8 @@ class Holdable(Recipe):
                 block = self._blocks[0]  # it began in another thread
             if block is not None:
                 holder = block.holder
-                block.end()
+                hold = self._hold_of(holder)
+                block.end(hold if hold and hold.has_refused_helper and isinstance(error, LockLost) else None)
                 self._blocks.remove(block)
             return self._hold_of(holder) or self._take_over(
                 holder, [hold for hold in self._holds if has_ended(hold.holder)]

@@ -20,11 +20,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import sys
 import traceback
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from ddb.client import periods, requests, results
+from ddb.client import guards, periods, requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.late_releases import Recording
 from ddb.client.generated.leases import Lease
@@ -38,6 +39,7 @@ from ddb.client.requests import Condition
 from ddb.client.results import TxnResult
 from ddb.client.retrying import is_transient, may_pass
 from ddb.client.runtime.threads import check_callback, run_job, sleep
+from ddb.client.runtime.blocks import holds_of
 from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util.clock import now
@@ -212,6 +214,7 @@ class Once(Recipe):
 
     def _run_with_lock(self, work: Callable[[], object]) -> bool:
         """Record the start, call `work`, and record the end. Returns False if another caller has been quicker."""
+        guards.require(holds_of(self._db))  # inside a lost lock, the job would use up its period, and then fail
         started_at = round(now() + self._leader_ahead_s, 3)
         run = Run(
             host=whoami(), token=self.lock.token, started_at=started_at, duration_s=None, result="running", error=None
@@ -233,7 +236,7 @@ class Once(Recipe):
                     raise
                 success = error
             finally:
-                self.lock._end_block()
+                self.lock._end_block(sys.exception())
             self._check_lock("while the job ran; another process may also have run the job")
             run["result"] = "ok"
         except BaseException as error:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
-from ddb.client import requests, results
+from ddb.client import guards, requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.queues.queue_claim import ClaimLease
@@ -19,6 +19,7 @@ from ddb.client.generated.recipe import POLL_S, ExactlyOnceRecipe, outlast_outag
 from ddb.client.generated.watch import DirectWatch
 from ddb.client.requests import given
 from ddb.client.results import Item, ScanResult
+from ddb.client.runtime.blocks import holds_of
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import from_wire
@@ -96,6 +97,7 @@ class QueueLine(ExactlyOnceRecipe):
         # A consumer that will wait must have tried one take, which shows whether the user has the right to it.
         reads_first = self._support.was_empty.get(self.prefix, not deadline.wait_s)
         while not deadline.is_withdrawn:
+            guards.require(holds_of(self._db))  # a take can't carry a guard
             if not (reads_first and self._has_nothing_free()):
                 is_taken = take_first()
                 self.remember(was_empty=not is_taken)
