@@ -42,6 +42,6 @@ def test_every_message_quoted_in_the_troubleshooting_guide_exists_in_the_source(
 
 
 def test_a_quote_with_the_wrong_wording_or_exception_is_detected():
-    assert is_true(Quote("", "Conflict", "The transaction conflicted on … attempt. …"))
-    assert not is_true(Quote("", "Conflict", "The transaction failed on … attempt. …"))
-    assert not is_true(Quote("", "BadRequest", "The transaction conflicted on … attempt. …"))
+    assert is_true(Quote("", "LockLost", "The … was lost before the block finished; …"))
+    assert not is_true(Quote("", "LockLost", "The … was lost after the block finished; …"))
+    assert not is_true(Quote("", "BadRequest", "The … was lost before the block finished; …"))

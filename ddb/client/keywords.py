@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Collection
 from typing import Any, cast
 
+from ddb.errors import BadRequest
 from ddb.protocol import hints
 
 
@@ -66,6 +67,21 @@ def _refuse_unknown(function: Callable[..., Any], given: Collection[str]) -> Non
             if function.__qualname__.startswith(("Pipeline.", "Attempt.", "Queue.")):
                 advice = no_wait  # the hints are about the client's own `put` and `get`
             raise TypeError(f"{wrong} It takes {', '.join(known)}.{advice}") from None
+
+
+def refuses_folder[F: Callable[..., Any]](method: F) -> F:
+    """Make `method` refuse a last positional argument that ends in a slash. It would be taken for a single key."""
+
+    @functools.wraps(method)
+    def checked(*arguments: Any, **keywords: Any) -> Any:
+        if arguments and isinstance(key := arguments[-1], str) and key.endswith("/"):
+            raise BadRequest(
+                f"{key!r} looks like a folder. To watch the keys in it, pass `prefix={key!r}`. To watch the one key "
+                f"of that name, pass `key={key!r}`."
+            )
+        return method(*arguments, **keywords)
+
+    return cast(F, checked)
 
 
 def explains_attributes[C: type](cls: C) -> C:

@@ -302,7 +302,7 @@ def test_an_interrupt_while_a_lock_waiter_opens_its_watch_leaves_no_key_or_watch
     monkeypatch.setattr(Stream, "receive", mock.Mock(side_effect=KeyboardInterrupt))
     with client.lock("l", HOUR_S):
         with pytest.raises(KeyboardInterrupt):
-            client.lock("l", HOUR_S).acquire()
+            client.lock("l", HOUR_S).acquire(HOUR_S)
         wait(lambda: client.count("ddb/lock/") == 1 and not client.status()["watchers"])
 
 

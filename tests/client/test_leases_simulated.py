@@ -3,12 +3,12 @@
 import asyncio
 import contextlib
 import logging
-from unittest import mock
 
 import pytest
 
 from ddb import errors
 from ddb.client import prefetched_leases
+from tests.support.forks import forked
 from tests.support.simulated_tests import Observed, simulated
 
 KEY = 'k/"\\🌊'
@@ -24,11 +24,6 @@ def warnings(caplog):
 
 def background_tasks():
     return asyncio.all_tasks() - {asyncio.current_task()}
-
-
-def forked():
-    """Within this block, the program seems to be a forked child."""
-    return mock.patch("ddb.client.runtime.owner.os.getpid", lambda: -2)
 
 
 async def take_locks_until_one_is_prefetched(db):

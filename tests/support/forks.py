@@ -7,6 +7,12 @@ import os
 import traceback
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
+
+
+def forked() -> Any:
+    """Within this block, the program seems to be a forked child."""
+    return mock.patch("ddb.client.runtime.owner.os.getpid", lambda: -2)
 
 
 class Child:

@@ -185,7 +185,7 @@ class Client(Core):
         A `with` block waits up to `wait_s` seconds (no limit by default), then raises `NotInTime`. A long
         outage also ends the wait; see docs/python-recipes.md#outages. If the holder dies, the lock is released after
         `ttl_s` seconds. `value` identifies the holder to other clients. `on_lost` is called if the lock is lost, and
-        the block's writes then raise `LockLost`.
+        the block's writes then raise `LockLost`; see docs/recipes.md.
 
         >>> with db.lock("printer", wait_s=5, value="Ada"):
         ...     db.put("page", 1).applied

@@ -8,12 +8,11 @@ It adds sessions and watches to the operations and leases. Its `close` ends all 
 
 from __future__ import annotations
 
-import functools
 import itertools
 import logging
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from ddb.client import exiting, guards
 from ddb.client.generated.cleanup import finish_undos, try_undo
@@ -25,7 +24,7 @@ from ddb.client.generated.sessions.sessions import Session, current
 from ddb.client.generated.watch import Feed, Watch
 from ddb.client.callbacks import check_function, check_result
 from ddb.client.generated import cleanup as blocking_cleanup
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_keywords, refuses_folder
 from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.runtime import blocks
@@ -45,21 +44,6 @@ exiting.clean_up_with(blocking_cleanup)  # the cleanup at exit blocks, because t
 UNDO_PAUSE_S: Final = 0.5  # the client waits this long before it resends an undo that the cluster has not served
 # The client gives an undo up after this time. By then the cluster has expired the session that an undo depends on.
 UNDO_MAX_S: Final = 3600.0
-
-
-def _refuses_folder[F: Callable[..., Any]](method: F) -> F:
-    """Make `method` refuse a last positional argument that ends in a slash. It would be taken for a single key."""
-
-    @functools.wraps(method)
-    def checked(*arguments: Any, **keywords: Any) -> Any:
-        if isinstance(key := arguments[-1], str) and key.endswith("/"):
-            raise BadRequest(
-                f"{key!r} looks like a folder. To watch the keys in it, pass `prefix={key!r}`. To watch the one key "
-                f"of that name, pass `key={key!r}`."
-            )
-        return method(*arguments, **keywords)
-
-    return cast(F, checked)
 
 
 @explains_keywords
@@ -235,7 +219,7 @@ class Core(LeaseOwner):
 
     # --------------------------------------------------------- changes
 
-    @_refuses_folder
+    @refuses_folder
     def watch(
         self,
         key: str | None = None,
@@ -270,7 +254,7 @@ class Core(LeaseOwner):
         self.enter(watch)
         return watch.start(timeout_s)
 
-    @_refuses_folder
+    @refuses_folder
     def on_change(
         self,
         callback: Callable[[Event], object],

@@ -11,7 +11,7 @@ import pytest
 import ddb
 from ddb import aio
 from ddb.errors import DdbError, LockLost
-from tests.client.test_leases_simulated import forked
+from tests.support.forks import forked
 from tests.support.simulated_tests import simulated
 
 NAME = 'a"%s\\🌊'
@@ -387,7 +387,7 @@ async def freeze(sim):
     await asyncio.sleep(1)
 
 
-@pytest.mark.parametrize("kind", ["lock", "election", "party"])
+@pytest.mark.parametrize("kind", ["lock", "election", "write_lock"])
 @pytest.mark.parametrize(
     "loss", [lose, lambda sim, lock: freeze(sim), lambda sim, lock: sim.connect().delete(lock.key)]
 )
@@ -397,7 +397,7 @@ async def test_release_reports_a_loss_once(sim, kind, loss):
     await lock.acquire()
     await loss(sim, lock)
     repr(lock)
-    with pytest.raises(LockLost, match="was lost before it was released"):
+    with pytest.raises(LockLost, match="was lost before its release"):
         await lock.release()
     await lock.release()
     assert await lock.acquire(0)

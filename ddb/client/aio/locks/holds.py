@@ -278,7 +278,9 @@ class Holdable(Recipe):
                 lease._give_back()
             raise
         if must_be_held and lease is not None and (was_lost or lease._had_no_keys) and lease._hides_loss:
-            raise self._lost_before("it was released")
+            raise LockLost(
+                f"The {self.kind} {self.name!r} was lost before its release; another holder may have run concurrently."
+            )
         if hold is not None and lease is None:
             try:
                 if not hold.owner.is_inherited:
@@ -291,11 +293,6 @@ class Holdable(Recipe):
             finally:
                 self._support.end_risk(hold)
                 self._forget(hold)
-
-    def _lost_before(self, moment: str) -> LockLost:
-        return LockLost(
-            f"The {self.kind} {self.name!r} was lost before {moment}; another holder may have run concurrently."
-        )
 
     def _drop(self, key: str) -> Background:
         """Delete `key` in the background, and keep trying. It has no lease, so it would otherwise stay for ever."""

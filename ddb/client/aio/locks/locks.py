@@ -71,6 +71,7 @@ class Semaphore(Holdable):
     kind = "semaphore"
     _prefetches = True
     _stores_limit: ClassVar[bool] = True  # whether each contender stores its `limit`, so that others detect a mismatch
+    _excludes_others: ClassVar[bool] = True  # whether a loss lets in a program that would otherwise wait
     mark: ClassVar[str] = ""  #: The letter before the lease ID in its keys: "r" or "w" for read-write locks.
 
     def __init__(
@@ -212,7 +213,7 @@ class Semaphore(Holdable):
         Raises `LockLost` if the lock was lost, unless your program is handling an exception, or has learnt of the loss
         from `lost`, `check` or `on_lost`. Raises `BadRequest` if another task holds it in an `async with` block.
         """
-        return self._release(self._holder(), must_be_held=sys.exception() is None)
+        return self._release(self._holder(), must_be_held=self._excludes_others and sys.exception() is None)
 
     async def cancel(self) -> None:
         """Cancel all pending `acquire` calls on this object, making them return False."""
@@ -298,7 +299,10 @@ class Semaphore(Holdable):
         lost = hold.lost
         await self._release(hold.holder)
         if (lost or (hold.lease and hold.lease._had_no_keys)) and kind is None:
-            raise self._lost_before("the block finished")
+            raise LockLost(
+                f"The {self.kind} {self.name!r} was lost before the block finished; another holder may have run "
+                "concurrently."
+            )
 
     async def _lost(self, lease: Lease) -> None:
         """Call the program's `on_lost` if the lock was held with `lease`. A waiter that loses its lease just gets a
@@ -434,6 +438,7 @@ class Party(Semaphore):
     """A membership group, returned by `Client.party`. An `async with` block joins on entry and leaves on exit."""
 
     kind = "party"
+    _excludes_others = False
     _stores_limit = False
 
     async def members(self) -> list[Any]:

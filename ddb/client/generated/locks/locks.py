@@ -74,6 +74,7 @@ class Semaphore(Holdable):
     kind = "semaphore"
     _prefetches = True
     _stores_limit: ClassVar[bool] = True  # whether each contender stores its `limit`, so that others detect a mismatch
+    _excludes_others: ClassVar[bool] = True  # whether a loss lets in a program that would otherwise wait
     mark: ClassVar[str] = ""  #: The letter before the lease ID in its keys: "r" or "w" for read-write locks.
 
     def __init__(
@@ -215,7 +216,7 @@ class Semaphore(Holdable):
         Raises `LockLost` if the lock was lost, unless your program is handling an exception, or has learnt of the loss
         from `lost`, `check` or `on_lost`. Raises `BadRequest` if another thread holds it in a `with` block.
         """
-        return self._release(self._holder(), must_be_held=sys.exception() is None)
+        return self._release(self._holder(), must_be_held=self._excludes_others and sys.exception() is None)
 
     def cancel(self) -> None:
         """Cancel all pending `acquire` calls on this object, making them return False."""
@@ -301,7 +302,10 @@ class Semaphore(Holdable):
         lost = hold.lost
         self._release(hold.holder)
         if (lost or (hold.lease and hold.lease._had_no_keys)) and kind is None:
-            raise self._lost_before("the block finished")
+            raise LockLost(
+                f"The {self.kind} {self.name!r} was lost before the block finished; another holder may have run "
+                "concurrently."
+            )
 
     def _lost(self, lease: Lease) -> None:
         """Call the program's `on_lost` if the lock was held with `lease`. A waiter that loses its lease just gets a
@@ -437,6 +441,7 @@ class Party(Semaphore):
     """A membership group, returned by `Client.party`. A `with` block joins on entry and leaves on exit."""
 
     kind = "party"
+    _excludes_others = False
     _stores_limit = False
 
     def members(self) -> list[Any]:
