@@ -113,12 +113,13 @@ class View(Mapping[str, Any]):
         """Return the value of `key`, or `default` if there is no such key."""
         follower = self._follower
         if time.monotonic() < follower.check_at and not (self._loops or self._listings):
-            values = follower.snapshot.values
+            value = follower.snapshot.values.get(key, ...)
         else:
-            values = self._values_for(key)
-        if key in values:
-            value = values[key]  # a flag is the most common value, and the quickest to recognize
-            return value if value is True or value is False or type(value) not in _CONTAINERS else _copy(value)
+            value = self._values_for(key).get(key, ...)
+        if value is True or value is False:  # a flag is the most common value, and the quickest to recognize
+            return value
+        if value is not ...:
+            return _copy(value) if type(value) in _CONTAINERS else value
         if isinstance(key, str) and not key.startswith(self._prefix):
             raise BadRequest(self._outside(key, "view.get({}, {!r:.60})", default))
         return default
