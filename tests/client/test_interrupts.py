@@ -290,7 +290,7 @@ def test_interrupting_a_lock_wait_leaves_no_key_or_thread_behind(alone: Cluster,
         )
         interrupt.start()
         with pytest.raises(KeyboardInterrupt):
-            db.lock("resource").acquire()
+            db.lock("resource").acquire(HOUR_S)
         interrupt.join()
         assert db.count("ddb/lock/") == 1
     wait(lambda: set(threading.enumerate()) <= before, HANG_S, "the watch that was being opened ends")
