@@ -255,8 +255,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
             return str(exchange(after, {**said, "id": id, "to": by.status()["id"]})["message"])
 
     with connect() as before:
-        request = json.dumps({**said, "id": f"{id}+7", "to": to}).encode()
-        before.sendall(b"%d\n%b\n" % (len(request), request))  # the same machine speaks as a newcomer, too
+        assert exchange(before, {**said, "id": f"{id}+7", "to": to})["ok"]  # the same machine speaks as a newcomer, too
         # The cluster may still be replacing the former self of the node that was repaired.
         wait(lambda: leader.ask(op="member_remove", name=id)["ok"], what="the members can be changed")
         assert "was removed" in read_reply(before)["message"]
