@@ -136,11 +136,13 @@ def test_a_cluster_with_full_disks_can_add_a_node_restart_and_delete_keys(small:
 
 
 def spare_bytes(snapshot: Path, value_bytes: int) -> int:
-    """How much larger the file is than its values. A range is deleted in steps, and a node that has room again before
-    the last of them writes no further checkpoint. `shrink` may then leave a tenth of the file unused."""
+    """How much larger the file is than its values and the old versions that it keeps. A range is deleted in steps, and
+    a node that has room again before the last of them writes no further checkpoint. `shrink` may then leave a tenth of
+    the file unused."""
     with closing(sqlite3.connect(snapshot, timeout=30)) as opened:
         (count,) = opened.execute("SELECT count(*) FROM kv").fetchone()
-    return snapshot.stat().st_size - count * value_bytes * 10 // 9
+        (versions_bytes,) = opened.execute("SELECT total(size) FROM versions").fetchone()
+    return snapshot.stat().st_size - int(count * value_bytes + versions_bytes) * 10 // 9
 
 
 @pytest.mark.slow
