@@ -27,7 +27,7 @@ def require(holds: Holds) -> None:
     """Raise LockLost if one of `holds` may have been lost."""
     for hold, title in holds.items():
         if hold.lost:
-            hold.refuse()
+            hold.refuse(is_lost=True)
             raise LockLost(f"The {title} was lost; another client may now hold it.")
 
 
@@ -117,8 +117,8 @@ def unguarded(sent: Request, reply: dict[str, Any], is_repeated: bool = False) -
 def _refusal(suspects: Holds, is_repeated: bool) -> LockLost:
     """The error for a write that was refused because at least one of the `suspects` is lost."""
     lost = {hold: title for hold, title in suspects.items() if hold.lost or len(suspects) == 1}
-    for hold in lost:
-        hold.refuse()
+    for hold in lost or suspects:
+        hold.refuse(is_lost=bool(lost))
     error = LockLost(f"The write was refused because the {' or the '.join((lost or suspects).values())} was lost.")
     error.definite = not is_repeated
     return error

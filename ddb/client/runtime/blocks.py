@@ -25,8 +25,8 @@ class Held(Protocol):
     def lost(self) -> bool:
         """Whether another program may hold the lock now."""
 
-    def refuse(self) -> None:
-        """Note that the caller's write is being refused."""
+    def refuse(self, is_lost: bool) -> None:
+        """Note that the caller's write is being refused. Unless this hold `is_lost`, another one may be the cause."""
 
 
 class Block:

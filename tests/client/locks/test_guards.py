@@ -435,3 +435,20 @@ async def test_a_lock_stays_lost_although_the_cluster_returns_with_its_lease(sim
             sim.kill(sim.leader, restart_s=3)
             await asyncio.sleep(10)
             assert not sim.leases
+
+
+@pytest.mark.parametrize("which", [0, 1])
+@simulated()
+async def test_gathered_writes_stay_guarded_if_a_refusal_cannot_tell_which_nested_lock_was_lost(sim, which):
+    async def write_late():
+        await asyncio.sleep(1)
+        await db.put(KEY, 1)
+
+    db = sim.connect()
+    with pytest.raises(LockLost, match="lock '0' or the lock '1'"):
+        async with db.lock("0") as outer, db.lock("1") as inner:
+            late = asyncio.create_task(write_late())
+            await lose(sim, (outer, inner)[which])
+            await asyncio.gather(db.put("a", 1), late)
+    await asyncio.wait([late])
+    assert isinstance(late.exception(), LockLost) and await db.get(KEY) is None

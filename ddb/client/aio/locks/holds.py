@@ -66,9 +66,10 @@ class Hold:
         if self.lease is not None:
             self.lease._see_loss()
 
-    def refuse(self) -> None:
-        """Note that the caller's write is being refused."""
-        self.lose()
+    def refuse(self, is_lost: bool) -> None:
+        """Note that the caller's write is being refused. Unless this hold `is_lost`, another one may be the cause."""
+        if is_lost:
+            self.lose()
         self.has_refused_helper |= this_task() is not self.holder
 
     @property
