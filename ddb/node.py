@@ -142,6 +142,7 @@ class Node:
             is_known=authentication.knows,
         )
         self.server.serve(self.service, access)
+        self._has_secured_data = raft.config.secured
         timing = settings.timing
         self._ticker = Ticker(
             self.loop, timing.tick_s, timing.heartbeat_s, self._tick, self._is_idle, self.engine.rest_s
@@ -218,6 +219,11 @@ class Node:
         """Send messages, save new entries, apply committed ones, and answer clients. This runs at the end of each
         iteration of the event loop, so all requests of that iteration share the work."""
         replica = self.engine.replica
+        if not self._has_secured_data and replica.raft.config.secured:
+            self._has_secured_data = True
+            # A node without a certificate checks no request, so its clients must be gone before any reply is sent.
+            if not self.identity.has_certificate and self.identity.requires_tls(replica.raft.config):
+                self.server.end_network_clients()
         has_more = replica.flush(self.loop.now())
         # Some requests waited for earlier ones on their connection, which the flush may have answered.
         if self.service.order.resume():

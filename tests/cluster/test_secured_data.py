@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from ddb.errors import Unauthorized, Unreachable
 from ddb.protocol.host_port import parse_address
 from tests.support import processes
 from tests.support.copies import TRANSIENT
-from tests.support.harness import Cluster, ask, exchange, wait
+from tests.support.harness import PATIENCE_S, Cluster, ask, exchange, wait
 
 pytestmark = pytest.mark.slow
 
@@ -82,12 +83,17 @@ def test_a_node_closes_its_port_when_it_receives_such_data_from_another(stopped:
         newcomer.flags = []
         cluster.nodes[0].stop_signal()
         newcomer.start()
-        with socket.create_connection(parse_address(newcomer.address), timeout=30) as early:
-            assert exchange(early, {"op": "ping"})["ok"]
+        address = parse_address(newcomer.address)
+        with socket.create_connection(address, 30) as polling, socket.create_connection(address, 30) as waiting:
+            assert exchange(polling, {"op": "ping"})["ok"]
+            waiting.sendall(b'{"op": "get", "key": "password", "timeout": 30}\n')
             cluster.nodes[0].cont()
-            wait(lambda: REFUSAL in ask(newcomer.address, op="ping").get("message", ""))
+            ends_at = time.monotonic() + PATIENCE_S
             with pytest.raises(ConnectionError):
-                exchange(early, {"op": "get", "key": "password", "read": "stale"})
+                while time.monotonic() < ends_at:  # never pause, in order to ask right after the data has arrived
+                    assert not exchange(polling, {"op": "get", "key": "password", "read": "stale"}).get("found")
+            assert b"hunter2" not in waiting.recv(4096)
+        assert REFUSAL in ask(newcomer.address, op="ping")["message"]
         assert REFUSAL in " ".join(ask(newcomer.socket, op="status")["warnings"])
 
 
