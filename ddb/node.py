@@ -196,10 +196,8 @@ class Node:
         self.engine.disconnected(peer)
         self.service.disconnected(peer)
 
-    def _configured(self, before: Configuration | None, config: Configuration) -> None:
-        """Adapt the server and the engine to a new configuration of the cluster. `before` is None at the start."""
-        if before is not None and config.secured and not before.secured and self.identity.requires_tls(config):
-            self.server.end_plain()
+    def _configured(self, config: Configuration) -> None:
+        """Adapt the server and the engine to a new configuration of the cluster."""
         self.server.pages = web.origins(member.address for member in config.members)
         if config.members:
             self.engine.use_election(config.election)
@@ -219,11 +217,8 @@ class Node:
         """Send messages, save new entries, apply committed ones, and answer clients. This runs at the end of each
         iteration of the event loop, so all requests of that iteration share the work."""
         replica = self.engine.replica
-        if not self._has_secured_data and replica.raft.config.secured:
-            self._has_secured_data = True
-            # A node without a certificate checks no request, so its clients must be gone before any reply is sent.
-            if not self.identity.has_certificate and self.identity.requires_tls(replica.raft.config):
-                self.server.end_network_clients()
+        if replica.raft.config.secured != self._has_secured_data:
+            self._notice_security(replica.raft.config)
         has_more = replica.flush(self.loop.now())
         # Some requests waited for earlier ones on their connection, which the flush may have answered.
         if self.service.order.resume():
@@ -233,6 +228,14 @@ class Node:
         self.service.watchers.turn()
         if self._ticker.is_resting:
             self._ticker.turn()
+
+    def _notice_security(self, config: Configuration) -> None:
+        """Disconnect anonymous clients if the cluster has become secured, before they can read any more."""
+        self._has_secured_data = config.secured
+        if config.secured and self.identity.requires_tls(config):
+            self.server.end_anonymous()
+            if not self.identity.has_certificate:  # such a node checks no request, so pending replies must not be sent
+                self.server.end_network_clients()
 
     def _is_idle(self) -> bool:
         """Whether the tick may rest. It may not while nodes join or leave, or while watchers need progress events."""

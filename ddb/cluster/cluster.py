@@ -77,8 +77,8 @@ class Application:
     """A connection to this peer is open."""
     disconnected: Callable[[str], None]
     """A connection with this peer has closed."""
-    configured: Callable[[Configuration | None, Configuration], None]
-    """Called as `configured(before, config)` when the configuration changes. `before` is None at the start."""
+    configured: Callable[[Configuration], None]
+    """Called with the configuration at the start, and whenever it changes."""
     stop_serving: Callable[[], None]
     """Refuses the requests of clients from now on."""
     disconnect_clients: Callable[[], None]
@@ -280,7 +280,7 @@ class Cluster:
         self._incarnations.remember_members()
         for member in config.members:
             self.peers.heard_of(Contact(member.id, member.name, member.address))
-        self._application.configured(before, config)
+        self._application.configured(config)
         if before is not None and before.members and before.level < config.level:
             log.info("The cluster's feature level has risen from %d to %d.", before.level, config.level)
         for member in before.members if before else ():

@@ -190,16 +190,15 @@ class Server:
 
     # -- closing
 
-    def end_plain(self) -> None:
-        """Close all connections without TLS, which is required from now on. Pending replies are still sent."""
+    def end_anonymous(self) -> None:
+        """End anonymous streams, and all connections without TLS. Pending replies are still sent."""
         for member in list(self._plain_members):
             member.end("encryption is now required")
         for connection in list(self.connections):
-            if connection.is_encrypted:
-                continue
-            if connection.stream is not None:
-                connection.end("encryption is now required")
-            elif connection.parser is not None:  # a client that has sent nothing yet may still start TLS
+            is_plain = not connection.is_encrypted
+            if connection.stream is not None and (is_plain or connection.is_unauthenticated):
+                connection.end("encryption and credentials are now required")
+            elif is_plain and connection.parser is not None:  # a client that has sent nothing yet may still start TLS
                 connection.finish()
 
     def end_network_clients(self) -> None:

@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import socket
+import ssl
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -95,6 +96,26 @@ def test_a_node_closes_its_port_when_it_receives_such_data_from_another(stopped:
             assert b"hunter2" not in waiting.recv(4096)
         assert REFUSAL in ask(newcomer.address, op="ping")["message"]
         assert REFUSAL in " ".join(ask(newcomer.socket, op="status")["warnings"])
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_an_anonymous_watch_sees_nothing_that_is_written_after_ddb_secure(tmp_path: Path, is_encrypted: bool) -> None:
+    with Cluster(tmp_path, 1) as cluster:
+        node = cluster.nodes[0]
+        cluster.registry.is_secured = True
+        for server in (cluster.registry, node):
+            server.term()
+            server.start()
+        cluster.wait_ready()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        plain = socket.create_connection(parse_address(node.address), 30)
+        with context.wrap_socket(plain) if is_encrypted else plain as watch, ddb.connect(node.socket) as db:
+            assert exchange(watch, {"op": "watch", "key": "password"})["ok"]
+            db.call({"op": "user_add", "name": "ada", "hash": "0" * 64, "allow": {"": "admin"}})
+            db.call({"op": "secure"})
+            db.put("password", "hunter2")
+            assert b"hunter2" not in b"".join(iter(lambda: watch.recv(4096), b""))
 
 
 def test_the_backup_of_an_open_cluster_is_served_on_loopback_even_if_it_has_users(tmp_path: Path) -> None:

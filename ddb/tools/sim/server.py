@@ -53,7 +53,7 @@ class Listener:
             if isinstance(end, AcceptedEnd) and end.served is not None:
                 end.served.close()
 
-    def end_plain(self) -> None:
+    def end_anonymous(self) -> None:
         pass  # simulated clusters are not secured
 
     def close(self) -> None:

@@ -61,7 +61,7 @@ class BareNode:
             deliver=lambda message: self.raft.step(message, self.loop.now()),
             connected=self.state.connected,
             disconnected=lambda peer: self.state.disconnected(peer, self.loop.now()),
-            configured=lambda before, config: None,
+            configured=lambda config: None,
             stop_serving=lambda: None,
             can_answer=lambda: True,
             is_idle=lambda: True,
