@@ -60,6 +60,8 @@ BREAKS = [
     Break("ddb put KEY @@ada", "ddb put KEY --value @ada"),
     Break("--if-value @FILE", "--if-file FILE"),
     Break("ddb txn @FILE", "ddb txn FILE"),
+    Break("ddb put KEY VALUE", "ddb put KEY VALUE -t text"),
+    Break("ddb import .env", "ddb import .env -t text"),
     Break("ddb scan -o csv", "ddb scan --json"),
     Break("key,value,type", "key,value,kind"),
     Break("ddb export FILE", "ddb export FILE && chmod 640 FILE"),

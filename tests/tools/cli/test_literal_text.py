@@ -37,7 +37,7 @@ def test_the_text_of_an_option_stands_for_itself(client: Client, run: Run, text:
     assert run("del", "--key", text, "--if-value", "@other")[0] == 4
     assert run("del", "--key", text, "--if-value", text)[0] == 0
     assert run("incr", "--key", text, "5") == (0, "5\n", "")
-    assert run("put", "--key", text, "v")[0] == run("put", "--value", text, "k")[0] == 0
+    assert run("put", "--key", text, "v", "-t", "text")[0] == run("put", "--value", text, "k")[0] == 0
     assert {item.key: item.value for item in client.scan_all()} == {text: "v", "k": text}
     assert run("queue", "put", "mail", "--value", text)[0] == 0
     assert client.queue("mail").get() == text

@@ -81,9 +81,9 @@ def command(*argv: str | bytes, server: str = NOBODY, input: bytes = b"") -> sub
 # Values in and out
 
 
-def test_a_value_is_text_unless_its_type_is_named(server: FakeServer, run_here: Run) -> None:
+def test_a_value_has_the_type_that_is_named(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "rev": 12}
-    assert run_here("put", "n", "5") == Ran(0, "revision 12\n", "")
+    assert run_here("put", "n", "5", "--type", "text") == Ran(0, "revision 12\n", "")
     run_here("put", "n", "5", "--type", "json")
     run_here("put", "n", "5", "--type", "bytes")
     assert [r["value"] for r in server.requests] == ["5", 5, {"$b64": "NQ=="}]
@@ -116,13 +116,13 @@ def test_bytes_pass_through_put_and_get_unchanged(server: FakeServer) -> None:
 
 def test_a_dash_reads_the_value_from_standard_input(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "rev": 1}
-    command("put", "k", "--file", "-", server=server.address, input="på\n".encode())
+    command("put", "k", "--file", "-", "--type", "text", server=server.address, input="på\n".encode())
     command("put", "k", "--file", "-", "--type", "json", server=server.address, input=b' {"a": 1}\n')
     assert [r["value"] for r in server.requests] == ["på\n", {"a": 1}]
 
 
-def test_non_utf_8_standard_input_is_a_usage_error() -> None:
-    ran = command("put", "k", "--file", "-", input=b"\xff\xfe")
+def test_non_utf_8_standard_input_is_a_usage_error(client) -> None:
+    ran = command("put", "k", "--file", "-", server=client.servers[0], input=b"\xff\xfe")
     assert (ran.returncode, ran.stdout) == (2, b"")
     assert ran.stderr == b"ddb: Standard input is not UTF-8. To store other bytes, use -t bytes.\n"
 
@@ -199,7 +199,7 @@ def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, 
     text.write_text("på\n")
     raw.write_bytes(b"\x00\xff")
     keys.write_text("one\ntwo words\n@odd\n")
-    run_here("put", "k", "--file", str(text))
+    run_here("put", "k", "--file", str(text), "-t", "text")
     run_here("put", "--file", str(raw), "k", "-t", "bytes")
     assert [(r["key"], r["value"]) for r in server.requests] == [("k", "på\n"), ("k", {"$b64": "AP8="})]
     server.requests.clear()
@@ -261,7 +261,7 @@ def test_a_failed_condition_exits_4(server: FakeServer, run_here: Run) -> None:
 
 def test_an_unconditional_put_sends_no_conditions_and_still_prints_applied(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "rev": 9, "version": 1}
-    ran = run_here("put", "k", "v", "--json")
+    ran = run_here("put", "k", "v", "-t", "text", "--json")
     assert "if" not in server.requests[0]
     assert ran == Ran(0, '{"ok":true,"applied":true,"rev":9,"version":1}\n', "")
 
@@ -269,7 +269,7 @@ def test_an_unconditional_put_sends_no_conditions_and_still_prints_applied(serve
 def test_the_conditions_of_a_write_all_reach_the_server(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "rev": 9}
     run_here("put", "k", "1", "--type", "json", "--if-rev", "8", "--if-value", "0", "--if-exists")
-    run_here("put", "k", "v", "--if-absent")
+    run_here("put", "k", "v", "-t", "text", "--if-absent")
     assert server.requests[0]["if"] == [{"rev": 8}, {"value": 0}, {"exists": True}]
     assert server.requests[1]["if"] == [{"exists": False}]
 
@@ -290,7 +290,7 @@ def test_a_server_error_prints_one_line_and_sets_the_matching_exit_code(
     server: FakeServer, run_here: Run, code: str, exit_code: int
 ) -> None:
     server.answer = lambda request: failure(code)
-    assert run_here("put", "k", "v") == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
+    assert run_here("put", "k", "v", "-t", "text") == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
     assert exit_code == errors.BY_CODE[code].exit_code
 
 

@@ -152,7 +152,7 @@ def test_a_pipe_closed_before_any_output_exits_141_silently(server: FakeServer) 
 def test_a_script_is_utf_8_whatever_the_locale_says(server: FakeServer, encoding: str) -> None:
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "shell"]
     env = environment(PYTHONIOENCODING=encoding, LC_ALL="C")
-    script = 'put ø "→"\n'.encode() + b"put \xff x\n"
+    script = 'put ø "→" -t text\n'.encode() + b"put \xff x -t text\n"
     done = subprocess.run(argv, input=script, capture_output=True, env=env, timeout=30)
     assert (done.returncode, done.stdout) == (2, b"revision 12\n")
     assert done.stderr.count(b"\n") == 1 and b"is not UTF-8" in done.stderr

@@ -33,11 +33,11 @@ from ddb.protocol.queue_keys import QUEUES
 from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say_verbatim
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
-from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
+from ddb.tools.cli.import_export.import_source import UNTYPED, Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
+from ddb.tools.cli.keys import untyped
 from ddb.tools.cli.keys.changes import history_pages
 from ddb.tools.cli.keys.queue_items import copied_ttl, require_upgraded
-from ddb.tools.cli.keys.type_changes import TypeWarning
 from ddb.tools.cli.progress import Progress, Show, insist, weight
 from ddb.tools.cli.streams import is_stream
 from ddb.util import text
@@ -55,6 +55,7 @@ SAVED_EVERY_S: Final = 0.5
     Argument("--all", "import all keys from a backup"),
     Argument("--into TEXT", "prepend TEXT to every key", utf8, ""),
     Argument(f"--format {'|'.join(FORMATS)}", "the format of FILE (default: detect it)"),
+    Argument("-t, --type text", "store values without a type as text, even over keys of other types"),
     Argument("--dry-run", "show what would be stored without changing anything"),
     Argument("--state PATH", "save progress in this file (default: FILE.import)", Path),
     Argument("--restart", "start over instead of resuming"),
@@ -83,6 +84,9 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     "ttl" expires that many seconds after it is imported. Existing queue items and leased keys are not overwritten;
     skipped keys are reported.
 
+    Values from CSV, .env, .properties, etcd and Consul have no type. They keep the type of an existing key, as with
+    `ddb put`, and a value that doesn't fit is refused. New keys get text.
+
     FILE can also be a backup: select keys with --prefix or --all. Locks and leased keys are skipped. To inspect old
     values without overwriting the current ones, add --into.
 
@@ -106,7 +110,10 @@ def import_(client: Client, args: argparse.Namespace) -> int:
             )
         source = Source(stream, args.file, args.into, args.format, args.prefix or "")
         source.accepts_inconsistent = args.accept_inconsistent
-        summary = _show(source) if args.dry_run else _store(client, source, args)
+        if args.type and source.form not in UNTYPED:
+            raise UsageError(f"{source.name} is {source.description}, which states its types. Leave out --type.")
+        source.is_text = args.type == "text"
+        summary = _show(client, source) if args.dry_run else _store(client, source, args)
     if not args.quiet:
         complain(f"{summary} The input was read as {source.description}.")
     for note in source.notes:
@@ -132,14 +139,26 @@ def _check_prefix(args: argparse.Namespace) -> None:
         raise UsageError(f"A replicated object can only be imported as a whole. Use the prefix {part[1]!r}.")
 
 
-def _show(source: Source) -> str:
+def _show(client: Client, source: Source) -> str:
     """Print the puts and deletes that an import would make, for --dry-run. Returns a summary for the user."""
-    count = 0
+    count, typed = 0, None
+    try:
+        if (texts := source.untyped) is not None:
+            typed = untyped.read_all(client, texts)
+    except UsageError:
+        raise
+    except DdbError:
+        pass  # a dry run must work without a cluster
     for record, _ in source.lines():
+        record = _with_type(record, typed or {})
         key = one_key(record["key"])
         say_verbatim(f"put\t{key}\t{one_line(record['value'])}" if "value" in record else f"delete\t{key}")
         count += 1
-    return f"{plural(count, 'key')} would be written."
+    return f"{plural(count, 'key')} would be written{', if their types allow it' * (typed is None)}."
+
+
+def _with_type(record: dict[str, Any], typed: dict[str, Any]) -> dict[str, Any]:
+    return {**record, "value": typed[record["key"]]} if record["key"] in typed else record
 
 
 def _operation(record: dict[str, Any], into: str) -> dict[str, Any]:
@@ -201,7 +220,8 @@ class Importer:
         self.began_at = time.monotonic()
         self.in_use = KeysInUse(client)
         self._client = client
-        self._type_warning = TypeWarning(client)
+        self._texts = source.untyped
+        self._typed: dict[str, Any] = {}  # those of the texts that stand for another type
         self._source = source
         self._state = state
         self._patience_s = patience_s
@@ -220,6 +240,7 @@ class Importer:
 
     def __enter__(self) -> Importer:
         require_upgraded(self._client)
+        self._typed = untyped.read_all(self._client, self._texts or {})
         self._resume()
         self._open_session()
         return self
@@ -245,8 +266,11 @@ class Importer:
             except UsageError:
                 self._write(ops, first, before)
                 raise
+            if record is not None and record["key"] in self._typed:
+                record = _with_type(record, self._typed)
+                line = strict_json.encode(record)
             more = len(line)
-            if record is not None and isinstance(record.get("value"), (list, dict)):
+            if record is not None and (self._texts is None or isinstance(record.get("value"), (list, dict))):
                 more = weight(line, BATCH_BYTES) if _fits_a_batch(line) else BATCH_BYTES
             old_log = None if record is None else replaced_log(record["key"], record.get("value"))
             if record is None or old_log or len(ops) == BATCH_OPS or (ops and size + more > BATCH_BYTES):
@@ -266,6 +290,10 @@ class Importer:
         """Send `ops`, and record the progress. They come from the input between line `first` and `end`."""
         step = TXN_OPS if any(op["key"].startswith(QUEUES) for op in ops) else BATCH_OPS
         try:
+            if self._texts is None:  # the input is streamed, so it can only be checked batch by batch
+                texts = {op["key"]: op["value"] for op in ops if type(op.get("value")) is str}
+                typed = untyped.read_all(self._client, texts)
+                ops = [_with_type(op, typed) for op in ops]
             for start in range(0, len(ops), step):
                 self._write_allowed(ops[start : start + step])
         except (BadRequest, TooLarge) as error:
@@ -305,7 +333,6 @@ class Importer:
         if reply.get("succeeded", reply.get("applied")) is False:
             return False
         self._rev = reply["rev"]
-        self._type_warning.check(ops, reply["rev"])
         return True
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from ddb.util.system import IS_UNIX, NEEDS_UNIX
 lazy from ddb.tools.cli.import_export.import_formats.backup_files import Backup
 
 SQLITE: Final = b"SQLite format 3\0"  # a backup begins with these bytes
+UNTYPED: Final = ("env", "csv", "properties", *ENCODED)  # the formats whose values have no types
 WHOLE_BYTES_MAX: Final = 256 << 20  # a larger file is refused, unless it has one record per line and can be streamed
 ACCEPT: Final = "It may hold half of a transaction. To accept that, add --accept-inconsistent."
 BLANK_BYTES_MAX: Final = 1 << 20  # of empty lines among the first ones, which stay in memory until the format is known
@@ -55,6 +56,7 @@ class Source:
         self.name = "standard input" if name == "-" else name
         self.place = Place()
         self.accepts_inconsistent = False  # whether an export may have a `fault` (ExportCheck)
+        self.is_text = False  # whether the user has stated that type for the values that have none
         self._path = name if name != "-" and Path(name).is_file() else None
         self._export = ExportCheck()
         self._document: Document | None = None
@@ -103,6 +105,18 @@ class Source:
         after the last line has been read."""
         fault = "" if self.accepts_inconsistent else self._export.fault()
         return fault and f"{self.name} {fault} {ACCEPT}"
+
+    @property
+    def untyped(self) -> dict[str, str] | None:
+        """By their keys in the cluster, the values that are text without a stated type. None if the file is streamed
+        and all its text is like that."""
+        if self.is_text or self.form not in UNTYPED:
+            return {}
+        if self._document is None:
+            return None
+        records = (entry.record for entry in self._document.entries if not entry.has_type)
+        texts = (one for one in records if type(one.get("value")) is str and one["key"].startswith(self.prefix))
+        return {self.into + one["key"]: one["value"] for one in texts}
 
     def span(self, first: int, last: int) -> str:
         """Describe a part of the input for an error message, such as `all.jsonl:1-1000`."""

@@ -47,13 +47,13 @@ from ddb.tools.cli.console import (
     say_who_stops,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, raw_bytes, sheet_for, show_row, time_left
+from ddb.tools.cli.keys import untyped
 from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 lazy from ddb.protocol import hints
 lazy from ddb.tools.cli.advice import command_line, option
 lazy from ddb.tools.cli.keys import past, txn_fields, undo
-lazy from ddb.tools.cli.keys.type_changes import TypeWarning
 lazy from ddb.tools.cli.progress import Progress
 
 _RECIPES: Final = "ddb/"  # as in protocol/recipe_lines.py, whose import would slow the start of these commands
@@ -66,7 +66,7 @@ _KEYS_OPTIONS: Final = (
 )
 _ITEM: Final = ("key", "value", "rev", "created", "version")
 _TYPE: Final = (
-    Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)", default="text"),
+    Argument("-t, --type text|json|bytes|base64", "the type of the value"),
     Argument("--bytes", "short for --type bytes", sets={"type": "bytes"}),
 )
 _CONDITIONS: Final = (
@@ -96,7 +96,7 @@ _READING: Final = (
     examples=(
         "ddb put city Oslo",
         "ddb put code/ada 4711 --ttl 5m",
-        'ddb put --key "$name" --value "$text"',
+        'ddb put --key "$name" --value "$text" -t text',
         "ddb put logo --file logo.png -t bytes",
         "ddb put user/7 '{\"age\":41}' -t json --if-absent",
     ),
@@ -107,12 +107,12 @@ _READING: Final = (
 def put(client: Sender, args: argparse.Namespace) -> int:
     """Set a key to a value.
 
-    The value is stored as text unless you pass --type. ddb warns if text replaces a boolean or a number, or if text
-    that looks like JSON replaces a value of any other type.
+    Without --type, an existing key keeps its type: `false` over a boolean is stored as a boolean, and a value that
+    doesn't fit is refused. A new key gets text, except that `true` and `false` need --type.
     """
     _expect_one_input(args.value, args.if_file)
     key = args.key
-    request = {"op": "put", "key": key, "value": console.value(args.value, args.type)}
+    request = {"op": "put", "key": key}
     if conditions := _conditions(args):
         request["if"] = conditions
     if args.lease is not None:
@@ -122,7 +122,10 @@ def put(client: Sender, args: argparse.Namespace) -> int:
     if args.keep_ttl:
         request["keep_ttl"] = True
     try:
-        reply = client.call(request)
+        if args.type is None:
+            reply = untyped.put(client, request, args.value)
+        else:
+            reply = client.call({**request, "value": console.value(args.value, args.type)})
     except TooLarge as error:
         inflated = " Bytes are sent as base64, which adds a third to their size." if args.type == "bytes" else ""
         raise TooLarge(f"{error.message}{inflated}") from None
@@ -130,8 +133,6 @@ def put(client: Sender, args: argparse.Namespace) -> int:
         return CONDITION_NOT_MET
     reply = {"ok": True, "applied": True, **reply}  # --json always has `applied`, but a node sends it only after `if`
     rev = reply["rev"]
-    if reply.get("version", 1) > 1:
-        TypeWarning(client).check_put(request, rev, is_typed=args.type != "text")
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
 
 
@@ -150,7 +151,7 @@ def _conditions(args: argparse.Namespace) -> list[dict[str, Any]]:
         conditions.append({"version": args.if_version})
     for expected in (args.if_value, args.if_file):
         if expected is not None:
-            conditions.append({"value": console.value(expected, args.type)})
+            conditions.append({"value": console.value(expected, args.type or "text")})
     if args.if_exists:
         conditions.append({"exists": True})
     if args.if_absent:
@@ -457,11 +458,7 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
     if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, then press Ctrl-D. See `ddb txn --help` for an example.")
     source = args.txn if args.txn.lstrip().startswith("{") else File(expanded(args.txn))
-    request = txn_fields.request_in(console.text_to_parse(source))
-    reply = client.call(request)
-    operations = request.get("then" if reply["succeeded"] else "else") or []
-    if any("value" in operation for operation in operations):
-        TypeWarning(client).check(operations, reply["rev"])
+    reply = client.call(txn_fields.request_in(console.text_to_parse(source)))
     if args.json:
         say_json(reply)
     elif sheet := sheet_for(args, ("rev", "result"), "result"):

@@ -19,7 +19,6 @@ from ddb.tools.cli.formats import ALL_FORMATS, show_row
 from ddb.tools.cli.keys import undo
 from ddb.tools.cli.keys.leased_keys import leased_among
 from ddb.tools.cli.keys.past import Item, Past, Unknown, of_key
-from ddb.tools.cli.keys.type_changes import TypeWarning
 from ddb.tools.cli.keys.undo_plan import GAP, HELD, UNPROVED, Reversal, return_to
 
 
@@ -73,7 +72,6 @@ def _revert_key(client: Client, args: argparse.Namespace) -> int:
         raise UsageError("That value had a TTL or a lease, so it would have ended. To write it again, use `ddb put`.")
     put = {"op": "put", "key": key, "value": old["value"]}
     reply = client.call_once(put)
-    TypeWarning(client).check([put], reply["rev"])
     plain = f"restored the value from revision {args.to} as revision {reply['rev']}"
     return show_row(args, reply, plain, "rev", key=key, rev=reply["rev"], version=reply["version"])
 

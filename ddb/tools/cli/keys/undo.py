@@ -52,7 +52,6 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.keys.changes import history_pages
 from ddb.tools.cli.keys.leased_keys import leased_among
 from ddb.tools.cli.keys.queue_items import is_delayed, require_upgraded
-from ddb.tools.cli.keys.type_changes import TypeWarning
 from ddb.tools.cli.keys.undo_plan import (
     BACK,
     CHANGED,
@@ -340,7 +339,6 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
     made: list[int] = []
     left = list(wanted)
     keys_max = OPERATIONS_MAX
-    type_warning = TypeWarning(client)
     try:
         with Progress(sys.stderr) as progress:
             while step := _next_step(left, keys_max):
@@ -361,7 +359,6 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
                         break
                 else:
                     made.append(rev)
-                    type_warning.check([one.operation() for one in step], rev)
                     if corrects and time.monotonic() > sent_at + LATE_S:
                         late = [replace(one, rev=rev) for one in step if one.old and one.ends_at is not None]
                         late = [one for one in late if not is_delayed(one.key)]

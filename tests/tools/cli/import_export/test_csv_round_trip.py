@@ -98,9 +98,22 @@ def test_importing_a_scan_restores_every_key_and_value_with_its_type(
     assert len(before) == len(values)
     saved = run("scan", "-o", "csv").encode()
     (tmp_path / "saved").write_bytes(saved)
+    run("import", str(tmp_path / "saved"))
+    assert stored() == before
     run("del", "--all")
     run("import", str(tmp_path / "saved"))
     assert stored() == before
+
+
+def test_a_scan_of_an_earlier_release_has_no_types_but_keeps_those_of_the_keys(
+    client: Client, run: Run, tmp_path: Path
+) -> None:
+    values = {f"k{at:02}": one for at, one in enumerate([*OTHERS, *map(str, OTHERS), [1, "a"], {"a": [b"\0", None]}])}
+    client.batch([{"op": "put", "key": key, "value": one} for key, one in values.items()])
+    with open(tmp_path / "old.csv", "w", newline="") as file:
+        csv.writer(file).writerows(row[:-1] for row in cells(run("scan", "-o", "csv")))
+    run("import", str(tmp_path / "old.csv"))
+    assert repr(dict(client.items(""))) == repr(values) and client.get("k00").version == 2
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """CSV as spreadsheets save it (RFC 4180, with any separator).
 
 The header is the first row that has the cells `key` and `value`, in upper or lower case. The separator is taken from
-that row. Rows above it count as a title and are skipped, as are empty rows. Every cell is stored as a string, so 007
+that row. Rows above it count as a title and are skipped, as are empty rows. Every cell is read as a string, so 007
 and 1,5 keep their form.
 
 The exception is a file from `ddb scan -o csv`, whose `type` column says text or json. Its values get their types back,
@@ -78,9 +78,10 @@ def read(text: str) -> Document:
             example = heading.separator.join(("city", "Oslo"))
             raise Refused(f"The row {shown(row)} lacks its key or value. Write it like {example}.", line)
         key, value = row[key_at], row[value_at]
+        kind = "" if type_at is None else _type_in(row, type_at)
         if type_at is not None:
-            key, value = restored(key), _typed(restored(value), _type_in(row, type_at), line)
-        document.entries.append(Entry({"key": key, "value": value}, line))
+            key, value = restored(key), _typed(restored(value), kind, line)
+        document.entries.append(Entry({"key": key, "value": value}, line, bool(kind)))
         left_out.update(at for at, cell in enumerate(row) if cell.strip())
     if type_at is not None:
         left_out = {at for at in left_out if heading.cells[at] not in OF_SCAN}

@@ -31,10 +31,12 @@ class Refused(Exception):
 
 
 class Entry(NamedTuple):
-    """A `record` like {"key":…,"value":…}, and the `line` in which it begins, or 0 if that is not known."""
+    """A `record` like {"key":…,"value":…}, and the `line` in which it begins, or 0 if that is not known. `has_type`
+    marks a row of CSV that states its type."""
 
     record: dict[str, Any]
     line: int = 0
+    has_type: bool = False
 
 
 @dataclass(slots=True)
