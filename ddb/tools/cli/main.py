@@ -62,7 +62,7 @@ lazy from ddb.process import own_code
 lazy from ddb.protocol import hints, spelling
 lazy from ddb.tools.admin import cluster_status
 lazy from ddb.tools.cli import help_text
-lazy from ddb.tools.cli.wrapping import ambiguity
+lazy from ddb.tools.cli.wrapping import refusal
 
 DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out why a request failed
 
@@ -139,24 +139,17 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     one = find(name)
     if not runs_here(name):  # the placeholder reports that the command needs Unix, before any parsing
         return one.run(None, argparse.Namespace())
-    warning: Sequence[str] = ()
-    if name in WRAPPERS and not is_help_command:
-        warning, is_refused = ambiguity(one, words)
-        if is_refused:
-            complain(*warning)
-            return USAGE
+    if name in WRAPPERS and not is_help_command and (lines := refusal(one, words)):
+        complain(*lines)
+        return USAGE
     if wants_help:
         say_verbatim(help_text.explain(one, own))
         return OK
     try:
         args = parse(one, words)
     except UsageError as error:
-        complain(error.message, *warning)
+        complain(error.message)
         return USAGE
-    if name == "once":  # it prints nothing unless it runs the job, because cron mails all output
-        args.warning = warning
-    elif warning:
-        complain(*warning)
     if not one.bare and name not in SHORT:
         own_code.keep()
     if not one.online:

@@ -1,8 +1,7 @@
 """Another program's command line within ddb's, as in `ddb lock NAME -- COMMAND`.
 
-flock passes on every word from COMMAND on. ddb reads its own options anywhere before `--`, and scripts rely on that. So
-an option after COMMAND is ambiguous unless `--` comes first. ddb warns about it, and refuses the line if a wrong guess
-would skip or repeat the job.
+flock passes on every word from COMMAND on, but ddb's own options may stand anywhere before `--`. So an option or a `--`
+after COMMAND could be meant for either program. ddb refuses such a line, unless `--` comes before COMMAND.
 """
 
 from __future__ import annotations
@@ -12,54 +11,36 @@ import os
 import re
 import sys
 from collections.abc import Collection, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 lazy from subprocess import Popen
 
 from ddb.tools.cli.advice import quoted
-from ddb.tools.cli.arguments import OPTION, Command, option_parts
+from ddb.tools.cli.arguments import OPTION, Command, option_parts, parse
 from ddb.util.system import IS_UNIX
 from ddb.util.terminal import safe_command
 
 
-class Ambiguity(NamedTuple):
-    """The lines of a message, and whether it is an error."""
-
-    lines: Sequence[str] = ()
-    is_refused: bool = False
-
-
-def ambiguity(command: Command, words: Sequence[str]) -> Ambiguity:
-    """Check whether ddb would take any of the `words` that follow COMMAND for itself."""
-    operands: list[int] = []  # the places of the words that are neither options nor their values
-    end = words.index("--") if "--" in words else len(words)
-    owners = {end: "--"} if "--" in words else {}  # by the place of any other word, its option
-    places = iter(range(end))
-    for place in places:
-        flag, equals, _ = option_parts(command, words[place])
-        if option := command.option(flag):
-            owners[place] = flag
-            if option.value and not equals:
-                owners[next(places, place)] = flag
-        elif re.match(OPTION, flag) and " " not in words[place]:
-            owners[place] = flag
-        else:
-            operands.append(place)
-    skipped = 2 if command.actions else 1  # `work QUEUE`, or a name
-    if len(operands) <= skipped or (command.actions and words[operands[0]] != "work"):
-        return Ambiguity()
-    start = operands[skipped]
+def refusal(command: Command, words: Sequence[str]) -> list[str]:
+    """The lines of an error if `words` leave open what COMMAND is or which arguments it gets, and otherwise none."""
+    operands, owners = _sort(command, words)
+    end = next((place for place, flag in owners.items() if flag == "--"), len(words))
+    # These come before COMMAND: `work QUEUE`, or a name. One may be given as an option, as in `--queue mail`.
+    names = [one.value for one in command.positionals[:-1] if f"--{one.name}" not in owners.values()]
+    start = operands[len(names)] if len(operands) > len(names) else end
     early = [flag for place, flag in owners.items() if place < start]
-    late = [flag for place, flag in sorted(owners.items()) if place > start]
-    if not late or not all(map(command.option, early)):  # after an unknown option, its value may look like COMMAND
-        return Ambiguity()
-
-    program = words[start]
-    unknown = [flag for flag in late if flag != "--" and not command.option(flag)]
-    repeating = [flag for flag in late if flag == "--force" or (flag == "--every" and flag in early)]
-    if refused := unknown + repeating:
-        lines = [f"Nothing was run. To pass {refused[0]} to {program}, put -- before {program}:"]
-    else:
-        lines = [f"{late[0]} is not passed to {program}, because ddb takes it for itself. To pass it on, write:"]
+    late = [flag for place, flag in owners.items() if place > start]
+    takes_command = not command.actions or [words[place] for place in operands[:1]] == ["work"]
+    if not takes_command or start == len(words) or "-h" in early or "--help" in early:
+        return []
+    if not all(map(command.option, early)):  # the value of an unknown option may look like COMMAND
+        parse(command, words)  # raises the error about that option
+    # An unset shell variable leaves no word, or an empty one.
+    if len(operands) < len(names) and not "".join(words[end + 1 :]).startswith("-"):  # a queue may be called -q
+        return [f"{names[len(operands)]} is missing. Try: ddb {command.name} --help"]
+    if not any(words[start + (start == end) :][:1]):
+        return [f"COMMAND is missing or empty. Try: ddb {command.name} --help"]
+    if not late:
+        return []
 
     def line(own: Collection[str]) -> str:
         """The corrected line, in which only the options `own` move in front of COMMAND."""
@@ -68,11 +49,36 @@ def ambiguity(command: Command, words: Sequence[str]) -> Ambiguity:
         ddb = [*words[:start], *(words[place] for place in moved if place != end)]
         return safe_command(sys.stderr, " ".join(["  ddb", command.name, *map(quoted, [*ddb, "--", *job])]))
 
-    needed = {"--every"} - {*early} if refused else set()  # `once` can't do without it
-    lines.append(line(needed))
-    if known := [flag for flag in dict.fromkeys(late) if flag not in (*unknown, *needed)]:
+    needed = {"--every"} - {*early}  # `once` can't do without it
+    choices = [flag for flag in dict.fromkeys(late) if flag not in needed]
+    program = words[start]
+    if not choices:
+        return [f"Nothing was run, because --every could be meant for {program}. Put it first:", line(needed)]
+    lines = [f"Nothing was run. To pass {choices[0]} to {program}, put -- before {program}:", line(needed)]
+    if known := [flag for flag in choices if flag == "--" or command.option(flag)]:
         lines += [f"To keep {' and '.join(known)} for ddb, write:", line({*known, *needed})]
-    return Ambiguity(lines, bool(refused))
+    return lines
+
+
+def _sort(command: Command, words: Sequence[str]) -> tuple[list[int], dict[int, str]]:
+    """Sort the `words` up to `--` as the parser would. Returns the places of the operands, and by the place of any
+    other word, the option to which it belongs."""
+    operands: list[int] = []
+    owners: dict[int, str] = {}
+    places = iter(range(len(words)))
+    for place in places:
+        flag, equals, _ = option_parts(command, words[place])
+        if words[place] == "--":
+            return operands, owners | {place: "--"}
+        if option := command.option(flag):
+            owners[place] = flag
+            if option.value and not equals:
+                owners[next(places, place)] = flag
+        elif re.match(OPTION, flag) and " " not in words[place]:
+            owners[place] = flag
+        else:
+            operands.append(place)
+    return operands, owners
 
 
 def start(words: Sequence[str], **options: Any) -> Popen[bytes]:

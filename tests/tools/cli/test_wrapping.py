@@ -107,9 +107,16 @@ def corrected(done):
         ("ddb once a ./job --every 1d --force", "[--force]"),
         ("ddb once a ./job --every 1d -v", "[-v]"),
         ("ddb once a --every 1d ./job --every 1s", "[--every][1s]"),
+        ("ddb once a ./job --every 1d", "[]"),
+        *((f"{wrapper} ./job checkout -- main", "[checkout][--][main]") for wrapper in WRAPPERS.values()),
+        *((f"{wrapper} ./job --server db1", "[--server][db1]") for wrapper in WRAPPERS.values()),
+        ("ddb queue work --queue a --limit 1 ./job --timeout 30", "[--timeout][30]"),
+        ("ddb lock a --value $EMPTY -- ./job --timeout 30", "[--timeout][30]"),
+        ("ddb lock a ./job --", "[--]"),
+        (r"""ddb lock a ./job --json "it's" '"\ 🎉' '' """, r"""[--json][it's]["\ 🎉][]"""),
     ],
 )
-def test_a_line_that_would_skip_or_repeat_the_job_is_refused_and_corrected(shell, line, output):
+def test_an_ambiguous_line_is_refused_and_corrected(shell, line, output):
     done = shell(line)
     assert (done.returncode, done.stdout) == (2, "") and "Nothing was run" in done.stderr
     done = shell(corrected(done)[0])
@@ -124,9 +131,9 @@ def test_a_line_that_would_skip_or_repeat_the_job_is_refused_and_corrected(shell
         ("ddb lock a ./job -- x", "[--][x]"),
     ],
 )
-def test_any_other_ambiguous_line_runs_with_a_warning(shell, line, passed):
+def test_both_readings_of_an_ambiguous_line_are_shown(shell, line, passed):
     done = shell(line)
-    assert (done.returncode, done.stdout) == (0, "[x]") and "is not passed to ./job" in done.stderr
+    assert (done.returncode, done.stdout) == (2, "")
     again = [shell(one) for one in corrected(done)]
     assert [(one.stdout, one.stderr) for one in again] == [(passed, ""), ("[x]", "")]
 
@@ -138,10 +145,35 @@ def test_the_correction_offers_to_keep_the_options_of_ddb(shell):
     ]
 
 
-def test_only_the_caller_that_runs_the_job_warns_so_that_cron_stays_quiet(shell):
-    first, second = shell("ddb once a ./job --every 1d"), shell("ddb once a ./job --every 1d")
-    assert first.stdout == "[]" and "--every is not passed to ./job" in first.stderr
-    assert (second.returncode, second.stdout, second.stderr) == (0, "", "")
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        *((f"{wrapper} -- $EMPTY", "COMMAND is missing") for wrapper in [*WRAPPERS.values(), "ddb once a"]),
+        ('ddb once a --every 1d -- "$EMPTY" x', "COMMAND is missing"),
+        ('ddb lock a "$EMPTY"', "COMMAND is missing"),
+        ("ddb lock $EMPTY -- ./job x", "LOCK is missing"),
+        ("ddb queue work $EMPTY --limit 1 -- a ./job", "QUEUE is missing"),
+        ("ddb lock a -w 5 ./job -h db1", "has no option -w"),
+    ],
+)
+def test_a_line_that_lacks_a_word_or_has_an_unknown_option_does_nothing(shell, line, error):
+    done = shell(line)
+    assert (done.returncode, done.stdout) == (2, "") and error in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "output"),
+    [
+        *((f"{wrapper} ./job x ''", "[x][]") for wrapper in WRAPPERS.values()),
+        ("ddb queue put a -- -x >&2", ""),
+        ("ddb queue put -- -q x >&2; ddb queue work --limit 1 -- -q ./job -x", "[-x]"),
+        ("ddb once --name a --every 1d -- ./job x", "[x]"),
+        ("ddb queue put work x --priority 1 >&2", ""),
+    ],
+)
+def test_a_line_with_one_reading_runs(shell, line, output):
+    done = shell(line)
+    assert (done.returncode, done.stdout) == (0, output)
 
 
 @pytest.mark.parametrize("line", ["ddb lock --ttl 5 a ./job -1 - '-x y'", "ddb lock a --ttl 5 ./job -1 - '-x y'"])

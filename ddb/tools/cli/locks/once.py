@@ -129,18 +129,12 @@ class _OnceCommand(Once):
 def _run(client: Client, args: argparse.Namespace) -> int:
     """Run COMMAND if it is this caller's turn, and return the exit code."""
     job = _OnceCommand(client, args.name, args.every, args.retry, args.ttl or TTL_S, None, args.overdue, args.force)
-
-    def execute() -> None:
-        if args.warning:
-            complain(*args.warning)
-        job.execute(args.command)
-
     with Interrupts(), contextlib.suppress(_Failed, _Interrupted):
         if args.force and sys.stderr.isatty():
             record, token, *_ = read_state(client, job.prefix)
             if record and periods.is_running(record, token):
                 complain(f"Waiting for the current run to finish. It {_start_of(record['runs'][-1])}.")
-        if not job.run(execute) and sys.stderr.isatty():
+        if not job.run(lambda: job.execute(args.command)) and sys.stderr.isatty():
             complain(f"The job {args.name!r} did not run. {_reason(read_state(client, job.prefix))}")
     return job.exit_code or OK
 
