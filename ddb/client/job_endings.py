@@ -34,6 +34,10 @@ class Failure(Exception):
     traceback = ""
 
 
+class FinalFailure(Failure):
+    """A failure that every retry would repeat, so a worker's item gets none."""
+
+
 class OutOfTime(LockLost, Failure, TimeoutError):
     """An attempt has lasted longer than its queue's `time_limit_s`."""
 

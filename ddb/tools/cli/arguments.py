@@ -464,7 +464,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         word = left.popleft()
         if word == "--":
             # In `ddb lock -- COMMAND`, the first word of COMMAND must not be mistaken for the missing name of the lock.
-            if not given and any("[--" in one.usage for one in command.positionals):
+            if not (given or replaced) and any("[--" in one.usage for one in command.positionals):
                 raise UsageError(f"{command.positionals[0].value} is missing. Try: ddb {command.name} --help")
             if "-" in left and command.option("--key") and command.positionals[0].is_many:
                 plain_key("-")  # `ddb del -- "$key"` must not read standard input
@@ -502,9 +502,9 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             if option.replaces and option.is_many:  # keep the order of `get a --key b`
                 setattr(args, option.name, [*getattr(args, option.name), *map(command.positionals[0].convert, given)])
                 given.clear()
-            elif option.name in replaced:
+            elif option.replaces and option.name in replaced:
                 raise UsageError(f"{option.replaces} is given twice, with {replaced[option.name]} and with {flag}.")
-            if option.replaces:
+            if option.replaces or not option.flags:
                 replaced[option.name] = flag
             setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
             if option is REGISTRY:

@@ -4,7 +4,7 @@
 |-------------------------------------------------|-----------------------------------|-------------------|
 | succeeds                                        | is completed                      | `queue_complete`  |
 | raises, is cancelled, or runs out of time       | has used an attempt               | `queue_give_back` |
-| changes a value after its `put`                 | fails without a retry             | `txn`             |
+| changes a value after its `put`; `FinalFailure` | fails without a retry             | `txn`             |
 | is cut short because its worker is told to stop | waits again, and loses no attempt | `queue_release`   |
 
 Invariants:
@@ -28,7 +28,7 @@ from ddb.client.aio.queues.queue_hang import Hang
 from ddb.client.aio.queues.queue_line import QueueLine
 from ddb.client.aio.queues.time_limit import TimeLimit
 from ddb.client.aio.recipe import putting
-from ddb.client.job_endings import Failure, OutOfTime, package_of, was_told_to_stop
+from ddb.client.job_endings import Failure, FinalFailure, OutOfTime, package_of, was_told_to_stop
 from ddb.client.recipe_keys import whoami
 from ddb.client.results import Item
 from ddb.client.retrying import may_pass
@@ -242,7 +242,7 @@ class Attempt:
             queue.remember(was_empty=not following.read_take(lease, take[0], taken[0]))
         return not lease.last_requests
 
-    async def _set_aside(self, error: BadRequest, patience: Patience) -> None:
+    async def _set_aside(self, error: Exception, patience: Patience) -> None:
         """Move the item to the failed ones, whatever attempts it has left. No command does that, so this makes the same
         writes as the state machine. If they are refused, the attempt fails like any other."""
         claim, prefix = self.claim, self._queue.prefix
@@ -280,6 +280,8 @@ class Attempt:
     async def _report(self, error: BaseException) -> None:
         """Tell the cluster why the item is not completed. A block does that with the revocation of its lease."""
         claim = self.claim
+        if isinstance(error, FinalFailure) and self.patience is not None:
+            await self._set_aside(error, self.patience)
         if was_told_to_stop(error, self.earlier):
             self._release(claim)
         else:

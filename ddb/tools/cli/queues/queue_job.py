@@ -12,6 +12,7 @@ a whole service. A *witness* shows that. It is an idle process beside COMMAND, w
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import shutil
@@ -20,8 +21,9 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import IO, Final
 
 from ddb.client.generated.queues.queues import Task
 from ddb.client.job_endings import ENDING
@@ -47,6 +49,7 @@ class ItemJob(Job):
         super().__init__(words, task, lambda number: None)
         self.is_out_of_time = False
         self.was_cut_short = False  # whether a signal has kept COMMAND from starting, or has reached it before its end
+        self.missed_value = False  # whether DDB_VALUE was unset, and COMMAND has read none of its input
         self._task = task
         self._stop = stop
         self._grace_s = grace_s
@@ -76,11 +79,13 @@ class ItemJob(Job):
             "DDB_VALUE": value,
         }
         env = {name: text for name, text in os.environ.items() if name not in named} | as_variables(named)
-        # Unlike a pipe, a file can't block this process if the program does not read it.
-        with tempfile.TemporaryFile() as stdin, _copied_stderr(self._tail) as stderr, self._witnessing():
-            stdin.write(raw_bytes(value))
-            stdin.seek(0)
-            return self.run(env, stdin.fileno(), stderr)
+        data = raw_bytes(value)
+        if not isinstance(task.value, bytes) and b"\n" not in data and b"\0" not in data:
+            data += b"\n"  # the shell's `read` fails on a line without one
+        with _file_of(data) as stdin, _copied_stderr(self._tail) as stderr, self._witnessing():
+            code = self.run(env, stdin.fileno(), stderr)
+            self.missed_value = "DDB_VALUE" not in env and not _was_read(stdin.fileno())
+            return code
 
     def _may_start(self) -> bool:
         self._kill_at = now() + self._time_limit_s
@@ -150,6 +155,35 @@ class ItemJob(Job):
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._witness.wait(None if is_last else WITNESS_S)
         return -(self._witness.returncode or 0) in ENDING
+
+
+@contextlib.contextmanager
+def _file_of(data: bytes) -> Iterator[IO[bytes]]:
+    """Yield an unread file with `data`. Unlike a pipe, it lets the program seek, and can't block this process."""
+    with tempfile.TemporaryFile(dir=_folder_that_records_reads()) as file:
+        file.write(data)
+        file.seek(0)
+        os.utime(file.fileno(), (0, time.time()))
+        yield file
+
+
+@functools.cache
+def _folder_that_records_reads() -> str | None:
+    """The usual folder for temporary files, or the one in memory if the usual one is mounted with noatime."""
+    for folder in (tempfile.gettempdir(), "/dev/shm"):
+        with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
+            os.pwrite(file.fileno(), b"x", 0)
+            os.utime(file.fileno(), (0, time.time()))
+            os.pread(file.fileno(), 1, 0)
+            if _was_read(file.fileno()):
+                return folder
+    return None
+
+
+def _was_read(descriptor: int) -> bool:
+    """Whether a program has read from a `_file_of`. The position alone can't tell, because on Linux, /dev/stdin opens
+    the file again."""
+    return os.lseek(descriptor, 0, os.SEEK_CUR) > 0 or os.fstat(descriptor).st_atime > 0
 
 
 @contextlib.contextmanager

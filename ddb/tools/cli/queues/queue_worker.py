@@ -3,6 +3,7 @@
 Invariants:
 - COMMAND runs only while its item is claimed, as far as this process can know (locks/job.py).
 - An item is completed only if COMMAND has exited with 0, and no signal to end has reached it.
+- An item is completed only if COMMAND had its value in DDB_VALUE, or has read at least a part of its input.
 - An item loses no attempt if COMMAND did not start, or if such a signal has reached it.
 """
 
@@ -20,10 +21,11 @@ from ddb.client.generated.client import Client
 from ddb.client.generated.queues.queue_claim import Claim
 from ddb.client.generated.queues.queue_worker import BACKOFF_S, Worker
 from ddb.client.generated.queues.queues import Task, unwrapped
-from ddb.client.job_endings import Failure
+from ddb.client.job_endings import Failure, FinalFailure
 from ddb.client.runtime.runner import CutShort
 from ddb.errors import BadRequest, LockLost
 from ddb.tools.cli.console import ERROR, OK, complain, one_line, say_json
+from ddb.tools.cli.formats import VARIABLE_BYTES_MAX
 from ddb.tools.cli.locks import job
 from ddb.tools.cli.queues.queue_job import ItemJob
 from ddb.tools.local.interrupts import Interrupts
@@ -31,6 +33,11 @@ from ddb.tools.local.interrupts import Interrupts
 TTL_S: Final = 10.0
 GRACE_S: Final = 8.0  # Docker kills a container after 10
 UNRUNNABLE_ITEMS: Final = 10  # a worker stops if COMMAND has given nothing but 126 or 127, for this many items
+UNREAD: Final = (
+    "The command did not read its input, and DDB_VALUE was unset because the value has more than "
+    f"{VARIABLE_BYTES_MAX:,} bytes, a NUL, or a character that the locale lacks. Read standard input, as in "
+    "`value=$(cat)`, and then use `ddb queue retry`."
+)
 
 
 def work(client: Client, args: argparse.Namespace) -> int:
@@ -92,6 +99,9 @@ class _CommandWorker(Worker[Task]):
         else:
             reason = f"exit code {self._code}"
         self._check_runnable(task.number, run.last_line)
+        # A command that fails for another reason may not have come to its input yet, so it gets its retries.
+        if run.missed_value and not run.is_out_of_time and (self._code == OK or "DDB_VALUE" in run.last_line):
+            raise FinalFailure(UNREAD)
         if self._code != OK or run.is_out_of_time:
             failure = Failure(f"{reason}: {run.last_line}".removesuffix(": "))
             failure.traceback = run.last_lines

@@ -75,7 +75,7 @@ _ACTIONS: Final = (
         "promote",
         "QUEUE [NUMBER …]",
         "Make items available now, skipping their delay or backoff.",
-        (Argument("--all", "promote all delayed items (the default)"),),
+        (Argument("--all", "promote all delayed items"),),
         exit_codes="3 if the queue or item does not exist",
     ),
     Action(
@@ -96,7 +96,8 @@ _ACTIONS: Final = (
 
         COMMAND receives DDB_VALUE, DDB_QUEUE, DDB_ITEM (the item number), DDB_ATTEMPT and DDB_TOKEN in its environment.
         DDB_VALUE holds binary data as {"$b64":"…"}, and is unset if it would exceed 100,000 bytes or contain NUL. The
-        value is also on standard input, but without a trailing newline, so prefer "${DDB_VALUE?}" to `while read`.
+        value is also on standard input, where a single line of text or JSON ends with a newline. If DDB_VALUE is unset
+        and COMMAND succeeds without reading its input, the item fails without a retry.
 
         Exit code 0 completes the item. Otherwise the attempt fails, and ddb saves the tail of standard error. COMMAND
         is killed if ddb dies or may have lost its claim on the item. The worker survives cluster outages, but exits if
@@ -123,7 +124,7 @@ _ACTIONS: Final = (
         """ddb queue work print -- sh -c 'lp -- "${DDB_VALUE?}"'""",
         "ddb queue show mail",
         "ddb queue retry mail 7",
-        "ddb queue promote mail",
+        "ddb queue promote mail 7",
         "ddb queue drop mail 7 8",
         "ddb queue clear mail --yes",
     ),
@@ -220,9 +221,7 @@ def _put(client: Client, queue: Queue, args: argparse.Namespace) -> int:
 
 
 def _retry(client: Client, queue: Queue, args: argparse.Namespace) -> int:
-    if args.all == bool(args.argument):
-        raise UsageError("Specify either item numbers or --all.")
-    if args.all:
+    if _means_all(args):
         return _retry_all(client, queue, args)
     return _each_number(args, queue.retry, "failed", "retried")
 
@@ -244,13 +243,20 @@ def _retry_all(client: Client, queue: Queue, args: argparse.Namespace) -> int:
 
 
 def _promote(client: Client, queue: Queue, args: argparse.Namespace) -> int:
-    if args.all and args.argument:
-        raise UsageError("Specify either item numbers or --all, not both.")
-    if args.argument:
+    if not _means_all(args):
         return _each_number(args, queue.promote, "delayed", "promoted")
     with _progress("promoted", _summary(client, queue).counts["delayed"]) as show:
         promoted = queue._in_steps("queue_promote", "promoted", show)
     return _done(args, "promoted", promoted)
+
+
+def _means_all(args: argparse.Namespace) -> bool:
+    """Whether --all is given. Raises UsageError unless there is either that, or a number."""
+    if args.all == bool(args.argument):
+        one = command_line(args, f"queue {args.choice}", [args.queue, *(args.argument or ["NUMBER"])])
+        every = command_line(args, f"queue {args.choice}", [args.queue], ["--all"])
+        raise UsageError(f"Specify either item numbers or --all: `{one}` or `{every}`.")
+    return bool(args.all)
 
 
 def _each_number(args: argparse.Namespace, change: Callable[[int], int], state: str, verb: str) -> int:

@@ -13,7 +13,7 @@ import pytest
 import ddb
 from ddb.tools.admin import queue_summary
 from ddb.tools.cli.locks import job_guard
-from ddb.tools.cli.queues.queue_worker import UNRUNNABLE_ITEMS
+from ddb.tools.cli.queues.queue_worker import UNREAD, UNRUNNABLE_ITEMS
 from tests.support.guarded_job import runs, started
 from tests.support.harness import wait
 from tests.support.processes import environment
@@ -161,6 +161,68 @@ def test_the_item_value_is_passed_in_an_environment_variable_if_it_fits(client, 
     assert start(*work('printf %s "${DDB_VALUE-unset}" > $DDB_ITEM', "--limit=6"), DDB_VALUE="outer").wait(HANG_S) == 0
     got = [(tmp_path / str(number)).read_text() for number in range(last - 5, last + 1)]
     assert got == [f"$(x) {NAME}\n", "", f"[{10**30}]", "unset", "unset", '{"$b64":"AP8="}']
+
+
+def test_only_a_single_line_gets_a_newline_on_standard_input(client, start, tmp_path):
+    lines = [(NAME, NAME), ("", ""), ("x" * 150_000,) * 2, (10**30, str(10**30)), ({"a": "\n"}, r'{"a":"\n"}')]
+    cases = [(value, f"{text}\n".encode()) for value, text in lines]
+    cases += [(text, text.encode()) for text in ("a\n", "a\nb", "a\r\nb\r\n", "a\0b\0")]
+    cases += [(data, data) for data in (b"", b"abc", b"\xff" * 150_000)]
+    last = client.queue(NAME).put_all([value for value, _ in cases])
+    assert start(*work("cat > $DDB_ITEM", f"--limit={len(cases)}")).wait(HANG_S) == 0 and items(client) == []
+    got = [(tmp_path / str(number + 1)).read_bytes() for number in range(last - len(cases), last)]
+    assert got == [data for _, data in cases]
+
+
+def test_a_loop_with_read_gets_the_item(client, start, tmp_path):
+    client.queue(NAME).put(NAME)
+    assert start(*work('while read -r line; do printf %s "$line" > got; done', "--limit=1")).wait(HANG_S) == 0
+    assert (tmp_path / "got").read_text() == NAME
+
+
+def work_with_retries(script, runs):
+    return ["queue", "work", NAME, "--backoff=0", f"--limit={runs}", "--", "sh", "-c", script]
+
+
+@pytest.mark.parametrize("script", ['printf %s "$DDB_VALUE"', ': "${DDB_VALUE?}"', ": < /dev/stdin"])
+def test_an_item_that_the_command_never_saw_fails_without_a_retry(client, start, script):
+    unseen = ["😀" * 40_000, "a\0b", b"\xff" * 90_000, ["x" * 150_000], "x" * (2 << 20)]
+    queue = client.queue(NAME)
+    for value in (*unseen, "fits", b"\0"):
+        queue.put(value)
+    assert start(*work_with_retries(script, len(unseen) + 2)).wait(HANG_S) == 0
+    assert items(client) == [("failed", 1, UNREAD)] * len(unseen)
+    assert [item.value for item in queue.failed()] == unseen
+    assert start("queue", "retry", NAME, "--all").wait(HANG_S) == 0
+    assert start(*work_with_retries("value=$(cat)", len(unseen))).wait(HANG_S) == 0 and items(client) == []
+
+
+READERS = [
+    "cat /dev/stdin > out",
+    "cat /dev/fd/0 | wc -c",
+    "cp /dev/stdin out",
+    "head -1",
+    "head -c 1 /dev/stdin",
+    "read -r line",
+    "wc -l",
+    f"{sys.executable} -c 'import os; os.read(0, 9); os.lseek(0, 0, 0)'",
+    f"{sys.executable} -c 'import mmap; mmap.mmap(0, 0, prot=mmap.PROT_READ)[0]'",
+]
+
+
+@pytest.mark.parametrize("access_times", ["true", "chattr +A ."], ids=["usual", "like noatime"])
+def test_any_way_to_read_a_part_of_the_input_counts(client, start, tmp_path, access_times):
+    subprocess.run(access_times, shell=True, cwd=tmp_path)  # not every file system has this attribute
+    last = client.queue(NAME).put_all(["first\n" + "x" * 150_000] * len(READERS))
+    cases = " ".join(f"{number}) {reader};;" for number, reader in enumerate(READERS, last - len(READERS) + 1))
+    words = work(f"case $DDB_ITEM in {cases} esac", f"--limit={len(READERS)}")
+    assert start(*words, TMPDIR=str(tmp_path)).wait(HANG_S) == 0 and items(client) == []
+
+
+def test_a_command_that_fails_before_it_reads_a_large_item_is_retried(client, start, tmp_path):
+    client.queue(NAME).put("x" * 150_000)
+    assert start(*work_with_retries("test $DDB_ATTEMPT = 2 && cat > got", 2)).wait(HANG_S) == 0
+    assert items(client) == [] and (tmp_path / "got").stat().st_size == 150_001
 
 
 @pytest.mark.slow

@@ -165,7 +165,7 @@ def test_a_user_sees_only_readable_queues(run, cluster, tmp_path):
     user = ["--server", node.address, "--credentials", tmp_path / "eye.ddb", "-o", "raw"]
     assert run(*user) == (0, f"{NAME}\n", "") and run("show", NAME, *user) == (0, "open\n", "")
     for words in (["show", "secret"], ["clear", NAME, "--yes"], ["work", NAME, "true"]):
-        assert run(*words, *user)[:2] == (1, "")
+        assert run(*user, *words)[:2] == (1, "")
 
 
 @pytest.mark.parametrize("name", [NAME, "-x"])
@@ -180,7 +180,7 @@ def test_work_gives_each_value_to_the_command(client, worker, tmp_path):
     last = client.queue(NAME).put_all([NAME, b"\0\xff" * 100_000, [10**30]])
     assert worker("--limit", "3", "--", "sh", "-c", "cat > $DDB_ITEM").wait(HANG_S) == 0
     got = [(tmp_path / str(last - back)).read_bytes() for back in (2, 1, 0)]
-    assert got == [NAME.encode(), b"\0\xff" * 100_000, b"[%d]" % 10**30] and client.queue(NAME).size() == 0
+    assert got == [f"{NAME}\n".encode(), b"\0\xff" * 100_000, b"[%d]\n" % 10**30] and client.queue(NAME).size() == 0
 
 
 @pytest.mark.slow
@@ -252,3 +252,11 @@ def test_retry_all_suggests_promote_for_items_that_are_backing_off(run, client, 
     assert run("promote", NAME, later)[0] == run("promote", "typo", "--all")[0] == 3
     assert run(*shlex.split(err.split("`")[1])[2:])[:2] == (0, "1 item promoted\n")
     assert shown(run, "state", "attempts") == [("waiting", 0), ("waiting", 1), ("waiting", 0)]
+
+
+def test_promote_needs_numbers_or_all(run, client):
+    client.queue(NAME).put("next week", delay_s=7 * 86400)
+    assert run("promote", NAME, "")[0] == 2
+    code, _, err = run("promote", NAME)
+    assert code == 2 and shown(run, "state") == [("delayed",)]
+    assert run(*shlex.split(err.split("`")[3])[2:])[:2] == (0, "1 item promoted\n")
