@@ -5,6 +5,7 @@ The client chooses a number for the copy, so that it never gets pieces of two di
 Invariants:
 - The copy has every write that was acknowledged before it was asked for, also if this node lagged then.
 - The copy has no bytes of deleted rows, which might be secrets.
+- The copy has the time of day and the expiry clock of one moment, from which an import tells when its keys expire.
 - Every row of the copy has been verified before the client gets the first piece.
 - There is one copy at a time. It is removed when the client has verified what it got, or when nobody has read it for
   KEPT_S, or when the disk is full.
@@ -141,8 +142,10 @@ class BackupCopy:
         self._checkpoints.checkpoint(Continuation(float("inf"), self._make, self._fail), self._now)
 
     def _make(self, _: bytes) -> None:
+        times = {"at_ms": self._wall_ms(), "clock_ms": self._replica.clock.leaders_ms()}
+
         def make() -> Copy:
-            copy = sqlite_snapshot.copy(self._disk, self._store.path, self._path, compacts=True)
+            copy = sqlite_snapshot.copy(self._disk, self._store.path, self._path, compacts=True, times=times)
             sqlite_snapshot.verify(self._disk, self._path, self._store.pause_or_cancel)
             return copy
 

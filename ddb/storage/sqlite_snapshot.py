@@ -6,6 +6,7 @@
     versions          the latest changes of each key, which outlast the history (sqlite_versions.py)
     gaps              where versions are missing (version_gaps.py)
     times             when the revisions were made, roughly (sqlite_times.py)
+    backup            only in a backup: when it was made, in the format of `times` (engine/backup_copy.py)
     meta              the last log entry in the file, the members then, how many keys there are, and sums of checksums
 
 SQLite does not notice bit rot. So each row has a checksum, and `meta` has their sum, which tells whether a row is
@@ -36,7 +37,7 @@ from ddb.errors import CorruptStore, ReadOnly, StartupError
 from ddb.protocol.messages import Configuration
 from ddb.state.system_records import record_checksum
 from ddb.state.table import CHECKSUM, DIGEST_MASK, ENDS, Row, checksum
-from ddb.storage import sqlite_history
+from ddb.storage import sqlite_history, sqlite_times
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, pause, read_file, remove_database, replace_durably
 from ddb.storage.sqlite_history import HISTORY, Kept
 from ddb.storage.sqlite_rows import (
@@ -475,12 +476,12 @@ def page_damage(connection: sqlite3.Connection, path: Path, table: str = "") -> 
 # ------------------------------------------------------------------ copies
 
 
-def copy(disk: Disk, source: Path, path: Path, *, compacts: bool = False) -> Copy:
+def copy(disk: Disk, source: Path, path: Path, *, compacts: bool = False, times: dict[str, int] | None = None) -> Copy:
     """Make `path` a consistent copy of the database `source`, while that one is in use; for a worker thread.
 
     The copy has the state that was committed last. It is one file, and closed. SQLite leaves the bytes of deleted rows
-    in the file. With `compacts`, the copy has none of them, and is fsynced. Raises ReadOnly, CorruptStore or OSError,
-    and then leaves no file.
+    in the file. With `compacts`, the copy has none of them, and is fsynced. `times` go into the table `backup`. Raises
+    ReadOnly, CorruptStore or OSError, and then leaves no file.
     """
     remove_database(disk, path)
     handle = disk.open(path)
@@ -501,6 +502,8 @@ def copy(disk: Disk, source: Path, path: Path, *, compacts: bool = False) -> Cop
                 if compacts and not is_filled:
                     writer.execute("VACUUM")  # this needs as much space again, in the directory for temporary files
                 meta = read_meta(writer, path)
+                if times:
+                    sqlite_times.write(writer, meta.applied, times, "backup")
         if compacts:
             disk.fdatasync(handle)
         return Copy(path, meta, *size_and_hash(disk, path))

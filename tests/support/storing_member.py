@@ -47,6 +47,7 @@ class StoringMember:
         self.replica = mock.MagicMock(
             digests=mock.Mock(disputed=False), state=mock.MagicMock(corrupt=False), machine=self.machine
         )
+        self.replica.clock.leaders_ms = lambda: 0
         self.replica.raft.durable = 1 << 62
         self.replica.raft.log.base_index = 1 << 62  # there is no log to compact
         self.replica.raft.log.evicted_index = 0

@@ -179,6 +179,8 @@ def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: s
 def new_file(args: argparse.Namespace) -> Path:
     """The path that the FILE argument names, for a command that writes it. Raises UsageError if it is a directory, or
     if it exists and --force was not given."""
+    if not os.path.basename(args.file):  # Path would drop a final slash, and so name a file
+        raise UsageError(f"FILE {'must not end with a slash' if args.file else 'is empty'}. Name the file to write.")
     target = Path(args.file)
     if target.is_dir():
         raise UsageError(f"{target} is a directory; name a file.")

@@ -13,7 +13,9 @@ import argparse
 import contextlib
 import hashlib
 import importlib
+import math
 import os
+import shlex
 import sys
 import tempfile
 import time
@@ -33,6 +35,8 @@ from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import END, QUIET, START, Argument, command, key_range, utf8
 from ddb.tools.cli.console import OK, UsageError, complain, new_file
 from ddb.tools.cli.keys.changes import ask_about_the_past, history_pages
+from ddb.tools.cli.keys.leased_keys import LeasedKeys
+from ddb.tools.cli.keys.queue_items import is_delayed
 from ddb.tools.cli.progress import Progress, Show, insist
 from ddb.util.plural import plural
 from ddb.util.system import IS_UNIX
@@ -72,12 +76,18 @@ def export(client: Client, args: argparse.Namespace) -> int:
 
     Each line is a JSON object {"key":…,"value":…}, except for the first and last, which describe the export. The export
     is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. Expiring keys have
-    a "ttl" field with their remaining seconds. Leased keys are exported as plain keys, but locks and other keys held by
-    running programs are skipped.
+    their remaining seconds in "ttl", and their end in "expires_at" (Unix time). Locks and leased keys are skipped.
 
     Only you can read the file. It is named FILE.part until it is complete. If interrupted, run the same command again
     to resume.
     """
+    if args.prefix == "":
+        raise UsageError("The prefix is empty, so this would export all keys. If you want that, omit --prefix.")
+    if args.file.endswith(("/", ":")):
+        raise UsageError(
+            f"{args.file} looks like a prefix or a directory, but FILE must name the file to write. To export the keys "
+            f"with that prefix, run: ddb export keys.jsonl --prefix {shlex.quote(args.file)}"
+        )
     stream = streams.open_output(args.file, args.force) if streams.is_stream(args.file) else contextlib.nullcontext()
     with stream as out, Progress(sys.stderr) as progress:
         work = Exporter(client, key_range(args), args.timeout, progress.show)
@@ -151,6 +161,7 @@ class Exporter:
         self._patience_s = patience_s
         self._show = show
         self._cluster = str(client.status().get("cluster"))
+        self._leased = LeasedKeys(client)
         self._from_rev = 0  # the revision at which the first page was read
         self._last_key: str | None = None
 
@@ -160,9 +171,12 @@ class Exporter:
         Raises a DdbError if the cluster refuses a request or stays unreachable, and OSError if `out` can't be written.
         """
         sums, began_at, before = self.sums, time.monotonic(), self.sums.keys
-        rev = self._from_rev
+        rev, left_out = self._from_rev, 0
         with tempfile.SpooledTemporaryFile(CHUNK_BYTES) as changes:
             for page in self._pages():
+                read_at, leased = time.time(), self._leased.among(page["items"])
+                items = [item for item in page["items"] if not (item["key"] in leased or is_held(item["key"]))]
+                left_out += len(page["items"]) - len(items)
                 if self._from_rev:
                     changes.writelines(self._changes(rev, page["rev"]))
                 else:
@@ -170,7 +184,7 @@ class Exporter:
                     about = {"version": VERSION, "cluster": self._cluster, "from": page["rev"], "range": self._range}
                     self._write(out, [_line({MARK: "export", **about})], about_keys=False)
                 rev = page["rev"]
-                self._write(out, [_copied(item) for item in page["items"] if not is_held(item["key"])])
+                self._write(out, [_copied(item, read_at) for item in items])
                 rate = (sums.keys - before) / max(time.monotonic() - began_at, 1e-9)
                 self._show(f"{plural(sums.keys, 'key')}, {sums.size_bytes >> 20:,} MiB, {rate:,.0f} keys/s")
             if changes.tell():
@@ -184,7 +198,10 @@ class Exporter:
         summary = plural(sums.keys, "key")
         if sums.changes:
             summary += f" and {plural(sums.changes, 'concurrent change')}"
-        return f"{summary}, as of revision {rev}; sha256 {sums.pages.hexdigest()}."
+        summary += f", as of revision {rev}; sha256 {sums.pages.hexdigest()}."
+        if left_out:
+            summary += f" Left out {plural(left_out, 'key')} that belonged to a lock or a lease."
+        return summary
 
     def _write(self, out: BinaryIO, lines: list[bytes], about_keys: bool = True) -> None:
         if out.isatty():  # escape first, so that the checksum fits what a program captures from the terminal
@@ -205,12 +222,17 @@ class Exporter:
             return
         if upto < after:
             raise DdbError(f"The export failed, because the cluster went back from revision {after} to {upto}.")
-        fields = {"prefix": self._range.get("prefix", ""), "from": after + 1, "to": upto}
+        fields = {"prefix": self._range.get("prefix", ""), "from": after + 1, "to": upto, "previous": True}
         try:
             for page in history_pages(self._client, fields, timeout_s=self._patience_s):
-                for change in page["changes"]:
-                    if self._has(change["key"]):
-                        yield _copied(change) if "value" in change else deleted(change["key"])
+                changes = [change for change in page["changes"] if self._has(change["key"])]
+                read_at, leased = time.time(), self._leased.among(changes)
+                for change in changes:
+                    is_leased = change["key"] in leased and "ttl" not in change
+                    if "value" not in change or _ends_earlier(change, is_leased):
+                        yield deleted(change["key"])
+                    if "value" in change and not is_leased:
+                        yield _copied(change, read_at)
         except Compacted as error:
             raise DdbError(
                 "The export failed, because the nodes no longer have the changes that were made while it ran, so it "
@@ -291,14 +313,26 @@ class Sums:
             self.pages.update(text)
 
 
-def _copied(item: dict[str, Any]) -> bytes:
+def _ends_earlier(change: dict[str, Any], is_leased: bool) -> bool:
+    """Whether the put `change` may be gone while the value that it replaced is still valid. An import would skip the
+    put then, so the export must delete the older value."""
+    previous = change.get("previous", {})
+    if previous is None or previous.get("leased") or is_delayed(change["key"]):
+        return False
+    return is_leased or bool(change.get("ttl", math.inf) < previous.get("ttl", math.inf))
+
+
+def _copied(item: dict[str, Any], read_at: float) -> bytes:
     """The line for an item of a scan, or for a put in the history."""
-    return put(item["key"], value_to_copy(item), item.get("ttl"))
+    return put(item["key"], value_to_copy(item), item.get("ttl"), read_at)
 
 
-def put(key: str, value: Any, ttl_s: float | None = None) -> bytes:
-    """The line of an export that sets `key` to `value`, for `ttl_s` if the key expires."""
+def put(key: str, value: Any, ttl_s: float | None = None, read_at: float | None = None) -> bytes:
+    """The line of an export that sets `key` to `value`. If the key expires, it had `ttl_s` left at the Unix time
+    `read_at`. Each line has its own time, so that it stays right if the export is resumed, filtered or joined."""
     ttl = b"" if ttl_s is None else b',"ttl":%r' % ttl_s
+    if ttl_s is not None and read_at is not None:
+        ttl += b',"expires_at":%r' % round(read_at + ttl_s, 3)
     return b'{"key":%b,"value":%b%b}\n' % (strict_json.encode_string(key), strict_json.encode(value), ttl)
 
 

@@ -71,7 +71,7 @@ SAVED_EVERY_S: Final = 0.5
     ),
     json=False,
     timeout_s=30.0,
-    exit_codes="3 if FILE has no key with PREFIX",
+    exit_codes="3 if FILE has no key to import with PREFIX",
 )
 def import_(client: Client, args: argparse.Namespace) -> int:
     """Import keys and values from a file.
@@ -80,15 +80,15 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, a Java
     .properties file, or CSV with the columns key and value.
 
-    Other keys in the database are left alone, but a replicated object is replaced as a whole. A JSON record with
-    "ttl" expires that many seconds after it is imported. Existing queue items and leased keys are not overwritten;
-    skipped keys are reported.
+    Other keys in the database are left alone, but a replicated object is replaced as a whole. A TTL counts from the
+    time of the export or backup, or from the import if FILE has no such time. Keys that have expired or had a lease are
+    skipped. Existing queue items and leased keys are not overwritten. Skipped keys are reported.
 
     Values from CSV, .env, .properties, etcd and Consul have no type. They keep the type of an existing key, as with
     `ddb put`, and a value that doesn't fit is refused. New keys get text.
 
-    FILE can also be a backup: select keys with --prefix or --all. Locks and leased keys are skipped. To inspect old
-    values without overwriting the current ones, add --into.
+    FILE can also be a backup: select keys with --prefix or --all. To inspect old values without overwriting the current
+    ones, add --into.
 
     With JSON lines, the import stops at the first invalid line and reports it; earlier lines remain imported. Any other
     file is validated in full before anything is stored, and so is an export's checksum, unless it comes through a pipe.

@@ -3,7 +3,9 @@
 A backup, or a file with one record per line, is streamed, so it may be of any size. Any other file is first parsed and
 checked as a whole, and each of its entries is then turned into one line.
 
-Invariant: the checksum of an export does not depend on the encoding, the line endings or empty lines.
+Invariants:
+- The checksum of an export does not depend on the encoding, the line endings or empty lines.
+- The lines and their checksum don't depend on the time, so an import can resume after some of its keys have expired.
 """
 
 from __future__ import annotations
@@ -12,7 +14,9 @@ import codecs
 import contextlib
 import itertools
 import math
+import time
 import zlib
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -25,8 +29,10 @@ from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.export_data import LINE_BYTES_MAX, MARK
 from ddb.tools.cli.import_export.import_formats import json_files, recognition
 from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, shown
-from ddb.tools.cli.import_export.import_formats.records import ENCODED, Records
+from ddb.tools.cli.import_export.import_formats.records import ENCODED, EXPIRED, LEASED, TTL_MIN_S, Records
+from ddb.tools.cli.keys.queue_items import is_delayed
 from ddb.util import text
+from ddb.util.plural import plural
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
 lazy from ddb.tools.cli.import_export.import_formats.backup_files import Backup
 
@@ -52,19 +58,20 @@ class Source:
     def __init__(self, stream: IO[bytes], name: str, into: str = "", form: str | None = None, prefix: str = "") -> None:
         self.into = into
         self.prefix = prefix
-        self.has_keys = False  # whether a key with `prefix` was found so far
+        self.has_keys = False  # whether a key to import was found so far
         self.name = "standard input" if name == "-" else name
         self.place = Place()
         self.accepts_inconsistent = False  # whether an export may have a `fault` (ExportCheck)
         self.is_text = False  # whether the user has stated that type for the values that have none
         self._path = name if name != "-" and Path(name).is_file() else None
         self._export = ExportCheck()
+        self._left_out: Counter[str] = Counter()  # the number of keys for each reason
         self._document: Document | None = None
         self._backup: Backup | None = None
         try:
             if form is None and is_backup(stream, name):
                 self._backup = _open_backup(name)
-                self._lines = self._backup.lines(prefix)
+                self._lines = self._backup.lines(prefix, self._left_out)
                 self.form = "backup"
                 self._records = Records("jsonl")
                 return
@@ -97,7 +104,8 @@ class Source:
     @property
     def notes(self) -> list[str]:
         """Warnings about anything in the file that was left out or changed."""
-        return (self._backup or self._document or self._records).notes
+        left_out = [f"Left out {plural(count, 'key')} {reason}." for reason, count in self._left_out.items()]
+        return (self._document or self._records).notes + left_out
 
     @property
     def export_problem(self) -> str:
@@ -114,7 +122,7 @@ class Source:
             return {}
         if self._document is None:
             return None
-        records = (entry.record for entry in self._document.entries if not entry.has_type)
+        records = (one.record for one in self._document.entries if not one.has_type and "leased" not in one.record)
         texts = (one for one in records if type(one.get("value")) is str and one["key"].startswith(self.prefix))
         return {self.into + one["key"]: one["value"] for one in texts}
 
@@ -158,12 +166,27 @@ class Source:
             self._export.add(line, record)
             if self._path and self._export.has_begun:
                 self._expect_consistent()
-            if "key" in record and record["key"].startswith(self.prefix, len(self.into)):
+            if "key" in record and record["key"].startswith(self.prefix, len(self.into)) and self._keeps(record):
                 self.has_keys = True
                 # The caller sizes its batches by the line. A value that was decoded from base64 may be longer as JSON,
                 # so encode the record again.
                 decodes = self._document is None and self.form in ENCODED
                 yield record, strict_json.encode(record) if decodes else line
+
+    def _keeps(self, record: dict[str, Any]) -> bool:
+        """Whether `record` is to be imported. If so, this shortens its `ttl` to the time that is left now."""
+        if "leased" in record:  # without its lease, the key would stay forever
+            self._left_out[LEASED] += 1
+            return False
+        if "expires_at" in record:
+            now, key = time.time(), record["key"]
+            if record["expires_at"] <= now and not (is_delayed(key) or is_delayed(key.removeprefix(self.into))):
+                self._left_out[EXPIRED] += 1
+                return False
+            # If this host's clock is behind the writer's, the file's `ttl` is the limit.
+            if record["expires_at"] < now + record["ttl"]:
+                record["ttl"] = max(round(max(record["expires_at"], now) - now, 3), TTL_MIN_S)
+        return True
 
     def _next(self) -> bytes | None:
         """Read the next line, advance `place`, and return the line without surrounding whitespace. None at the end."""

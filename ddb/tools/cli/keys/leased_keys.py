@@ -1,4 +1,4 @@
-"""Finds the keys that have a lease. They stand for running programs, so undo and import leave them alone."""
+"""Finds the keys that have a lease. They stand for running programs, so undo, export and import skip them."""
 
 from __future__ import annotations
 
@@ -35,6 +35,23 @@ def all_leased(client: Client) -> set[str]:
         elif "lease" not in outcome.fields:  # otherwise the lease has just ended
             raise outcome
     return found
+
+
+class LeasedKeys:
+    """Tells which entries of later scans and history pages have a lease, with few requests."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        status = client.status()
+        # The list is valid for the keys that nobody has written after `_rev`. Only administrators see all leases.
+        self._rev = 0 if "allow" in status else status["log"]["applied"]
+        self._listed = all_leased(client) if self._rev else set()
+
+    def among(self, entries: Sequence[dict[str, Any]]) -> set[str]:
+        """Return the keys of those `entries` that have a lease."""
+        values = [one for one in entries if "value" in one and "ttl" not in one]
+        listed = {one["key"] for one in values if one["key"] in self._listed and one["rev"] <= self._rev}
+        return listed | leased_among(self._client, list({one["key"] for one in values if one["rev"] > self._rev}))
 
 
 def _lists(client: Client, field: str, values: Sequence[Any]) -> Iterator[Outcome]:

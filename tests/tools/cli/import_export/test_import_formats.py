@@ -165,7 +165,7 @@ def test_variants_of_each_format_are_parsed(name: str, content: str, wanted: dic
         ("key,value\ncity,Oslo\nkey,value", OSLO, "Line 3 repeats the header"),
         ('{"key":"city","value":"Oslo","ttl":-1}', OSLO, 'fields were left out: "ttl"'),
         (consul(("city", b"Oslo"), flags=42), OSLO, 'fields were left out: "flags"'),
-        (etcd(kv(b"city", b"Oslo", lease=2840261387769982985)), OSLO, "1 key had a lease"),
+        (etcd(kv(b"city", b"Oslo", lease=0), kv(b"up", b"1", lease=2840261387769982985)), OSLO, "Left out 1 key that"),
         (etcd(kv(b"city")), {"city": ""}, "--keys-only"),
         ('{"key":"a/b","value":1,"create_revision":2,"mod_revision":2}', {"a/b": 1}, "--format etcd"),
         ('{"key":"city","value":"Oslo","flags":0}', OSLO, "--format consul"),

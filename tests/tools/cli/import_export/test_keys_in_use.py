@@ -110,9 +110,10 @@ def test_mirror_stays_in_sync_when_a_delayed_item_becomes_ready_in_the_target_fi
 
 def test_a_key_keeps_its_lease(client, run):
     with client.lease(600) as lease:
-        client.put("online", 1, lease=lease)
+        client.put("online", 1)
         client.put("plain", 1)
         run("export", "saved")
+        client.put("online", 1, lease=lease)
         client.put("plain", 2)
         assert "Left out 1 key that a lease holds now: 'online'." in run("import", "saved")
     assert {item.key: item.value for item in client.scan()} == {"plain": 1}

@@ -21,13 +21,13 @@ from ddb.protocol.commands import prefix_end
 from ddb.state.expiry import LoggedClock
 from ddb.state.leases import Leases
 from ddb.state.system_records import SystemRecords
-from ddb.storage import sqlite_snapshot
+from ddb.storage import sqlite_snapshot, sqlite_times
 from ddb.storage.disk import Disk, read_file
 from ddb.tools.admin.other_files import BEGINNING_BYTES, refuse_partial_data, what_else
 from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.import_formats.documents import Refused
+from ddb.tools.cli.import_export.import_formats.records import EXPIRED, LEASED
 from ddb.tools.cli.keys.queue_items import is_delayed
-from ddb.util.plural import plural
 
 
 class _ReadOnlyDisk(Disk):
@@ -42,7 +42,6 @@ class Backup:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._disk = _ReadOnlyDisk()
-        self._left_out: Counter[str] = Counter()
         refuse_partial_data(path)
         try:
             self._meta = sqlite_snapshot.verify(self._disk, path)
@@ -56,28 +55,31 @@ class Backup:
         """A description of the file, for the message at the end of the import."""
         return f"a backup of revision {self._meta.applied}"
 
-    @property
-    def notes(self) -> list[str]:
-        """What `lines` has left out so far."""
-        return [f"Left out {plural(count, 'key')} {which}." for which, count in self._left_out.items()]
-
-    def lines(self, prefix: str) -> Iterator[bytes]:
-        """Yield a line for each key with `prefix`. A key that expires gets the time that it had left in the backup."""
+    def lines(self, prefix: str, left_out: Counter[str]) -> Iterator[bytes]:
+        """Yield a line for each key with `prefix`, as an export at the time of the backup would have. The keys that get
+        no line are counted in `left_out`, by the reason."""
         path = self._path
         with closing(sqlite_snapshot.connect(self._disk, path)) as connection:
             records = SystemRecords(dict(sqlite_snapshot.select_records(connection, path)))
             leased = Leases(records).of
-            clock_ms = LoggedClock(records).read_ms()
+            rev, times = sqlite_times.read(connection, "backup")
+            # Nodes of 5.9.0 write no times. If one was restored from a newer backup, it passes on that backup's row.
+            if rev == self._meta.applied and times:
+                clock_ms, written_at = times["clock_ms"], times["at_ms"] / 1000
+            else:
+                clock_ms, written_at = LoggedClock(records).read_ms(), None
             for key, row in sqlite_snapshot.select_rows(
                 connection, path, self._meta.format, prefix, prefix_end(prefix)
             ):
                 data, rev, _, _, _, ends_ms = row
-                if key in leased or is_held(key):  # without its lease, such a key would stay for ever
-                    self._left_out["that belonged to a lock or a lease"] += 1
+                if key in leased or is_held(key):  # without its lease, such a key would stay forever
+                    left_out[LEASED] += 1
                 elif 0 < ends_ms <= clock_ms and not is_delayed(key):
-                    self._left_out["that had already expired"] += 1
+                    left_out[EXPIRED] += 1
                 else:
                     value = strict_json.decode_trusted(data)
                     if key.startswith(ROOT):
                         value = value_to_copy({"key": key, "value": value, "rev": rev})
-                    yield export_data.put(key, value, max(ends_ms - clock_ms, 1) / 1000 if ends_ms else None)
+                    yield export_data.put(
+                        key, value, max(ends_ms - clock_ms, 1) / 1000 if ends_ms else None, written_at
+                    )

@@ -2,7 +2,7 @@
 
 | format | record |
 |---|---|
-| ddb | {"key":"city","value":"Oslo"} |
+| ddb | {"key":"city","value":"Oslo"}, perhaps with "ttl" and "expires_at" |
 | etcd | {"key":"Y2l0eQ==","create_revision":2,"mod_revision":2,"value":"T3Nsbw=="}, without "value" if that is empty |
 | Consul | {"key":"city","flags":0,"value":"T3Nsbw=="} |
 
@@ -20,9 +20,9 @@ from ddb.client.values import to_wire
 from ddb.protocol.commands import TTL_MS_MAX
 from ddb.tools.cli.import_export.export_data import is_about_export
 from ddb.tools.cli.import_export.import_formats.documents import LISTED_MAX, Refused, listed, shown
-from ddb.util.plural import plural
 
 ENCODED: Final = ("etcd", "consul")
+TTL_MIN_S: Final = 0.001
 OURS: Final = ("key", "value", "deleted")
 BOOKKEEPING: Final = frozenset(
     {"ok", "found", "rev", "created", "version"}
@@ -30,6 +30,10 @@ BOOKKEEPING: Final = frozenset(
     | {"createindex", "modifyindex", "lockindex"}
 )
 """Metadata fields that each database generates by itself. The import drops them without a warning."""
+
+# Why an import leaves out a key of its input.
+LEASED: Final = "that belonged to a lock or a lease"
+EXPIRED: Final = "whose TTL has run out"
 
 
 def fields_of(record: dict[str, Any]) -> set[str]:
@@ -101,11 +105,12 @@ class Records:
         self._is_first = True
         self._first_origin: str | None = None
         self._left_out: dict[str, None] = {}  # a set that keeps its order
-        self._leased = 0
 
     def plain(self, record: dict[str, Any]) -> dict[str, Any]:
-        """Convert `record` to {"key":…,"value":…}, perhaps with "ttl", or to {"key":…,"deleted":true}, and decode its
-        base64. Raises Refused if base64 is invalid or unexpected, or if a decoded key is not UTF-8."""
+        """Convert `record` to {"key":…,"value":…}, perhaps with "ttl", "expires_at" or "leased", or to
+        {"key":…,"deleted":true}, and decode its base64.
+
+        Raises Refused if base64 is invalid or unexpected, or if a decoded key is not UTF-8."""
         if self._is_first:
             self._is_first, self._first_origin = False, origin_of(record)
         if self._form not in ENCODED:
@@ -126,16 +131,13 @@ class Records:
 
     @property
     def notes(self) -> list[str]:
-        """Warnings for the user about the records so far: dropped fields, dropped leases, and values that may be
-        undecoded base64."""
+        """Warnings for the user about the records so far: dropped fields, and values that may be undecoded base64."""
         notes = [f"These fields were left out: {listed(self._left_out)}."] if self._left_out else []
         if self._is_guessed and self._first_origin and self._form not in ENCODED:
             origin = self._first_origin
             notes.append(
                 f"The input looks like {origin} output. If it is base64-encoded, import it with --format {origin}."
             )
-        if self._leased:
-            notes.append(f"{plural(self._leased, 'key')} had a lease or a session. Imported keys never expire.")
         return notes
 
     def _ours(self, record: dict[str, Any]) -> dict[str, Any]:
@@ -144,16 +146,25 @@ class Records:
             low = name.lower()
             if name in OURS or (low in OURS and low not in record and low not in ours):
                 ours[low] = value
-            elif name == "ttl" and type(value) in (int, float) and 0.001 <= value <= TTL_MS_MAX / 1000:
-                ours[name] = value  # other programs write 0 or -1 for a key that never expires
-            elif low in ("lease", "session") and self._form in ENCODED:
-                self._leased += value not in (None, 0, "0", "")
+            elif name in ("ttl", "expires_at") and type(value) in (int, float) and _has_ttl(record):
+                ours[name] = value
+            elif name == "leased" and value is True:
+                ours[name] = True
+            elif low in ("lease", "session") and (self._form in ENCODED or origin_of(record) == "etcd"):
+                if value not in (None, 0, "0", ""):
+                    ours["leased"] = True
             elif low not in BOOKKEEPING and (low, value) != ("flags", 0) and len(self._left_out) <= LISTED_MAX:
                 self._left_out[name] = None
         return ours
 
 
 _AS_IT_IS: Final = "If it is plain text, add --format jsonl, or --format json for an array."
+
+
+def _has_ttl(record: dict[str, Any]) -> bool:
+    """Whether `record` expires. Other programs write a `ttl` of 0 or -1 for a key that never does."""
+    ttl = record.get("ttl", 0)
+    return type(ttl) in (int, float) and bool(TTL_MIN_S <= ttl <= TTL_MS_MAX / 1000)
 
 
 def _decoded(text: Any, field: str) -> bytes:
