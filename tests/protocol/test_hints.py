@@ -32,7 +32,7 @@ def values(client, alone, tmp_path):
         "KEY": "user/a",
         "PREFIX": "user/",
         "END": "user/z",
-        "VALUE": "new",
+        "VALUE": 7,
         "OLD": "old",
         "QUEUE": "mail",
         "SECONDS": 600,
