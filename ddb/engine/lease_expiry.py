@@ -170,7 +170,13 @@ class LeaseExpiry:
 
     def answer_list(self, request: dict[str, Any], reader: Waiter, user: int = 0) -> None:
         """Handle a `lease_list` request at any node. It asks for one `lease` with its keys, for the lease of one `key`,
-        or for a page of all leases. Raises BadRequest if a field is malformed."""
+        for a page of all leases, or for the leased keys `among` some. Raises BadRequest if a field is malformed."""
+        if (among := request.get("among")) is not None:
+            if type(among) is not list or len(among) > SCAN_LIMIT_MAX or any(type(key) is not str for key in among):
+                raise BadRequest(f"`among` must be a list of at most {SCAN_LIMIT_MAX:,} keys.")
+            command = LEASES_LARGE if len(among) > SMALL_ROWS else LEASES
+            self._replica.reads.confirm(reader, lambda: self._leased_among(among, user), command)
+            return
         lease = None if request.get("lease") is None else whole(request, "lease")
         key = request.get("key")
         if key is not None and type(key) is not str:
@@ -181,6 +187,14 @@ class LeaseExpiry:
         rows = min(limit, len(leases.ttl_ms)) if lease is None and key is None else leases.key_count(lease or 0)
         command = LEASES_LARGE if rows > SMALL_ROWS else LEASES
         self._replica.reads.confirm(reader, lambda: self._listed(lease, key, start, limit, user), command)
+
+    def _leased_among(self, keys: list[str], user: int) -> bytes:
+        machine = self._replica.machine
+        if machine.lease_owner(user) is not None:
+            rights = machine.users.require(user).rights
+            for key in keys:
+                rights.check(["get", key])
+        return encode({"ok": True, "leased": [key for key in keys if key in machine.leases.of], "rev": machine.applied})
 
     def _listed(self, lease: int | None, key: str | None, start: int, limit: int, user: int) -> bytes:
         state = self._replica.state

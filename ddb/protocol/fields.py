@@ -95,6 +95,7 @@ _JSON: Final = {
     "history.limit": "approximate number of changes; 100 by default, up to 1,000",
     "lease_grant.ttl": "the lease expires after this many seconds without a keep-alive",
     "lease_list.lease": "only this lease, with its keys",
+    "lease_list.among": "a list of keys: return only `leased`, those that have a lease",
     "lease_list.from": "the lowest lease id to list",
     "log.from": "the first index; by default the latest entries are listed",
     "log.limit": "result limit; 100 by default, up to 10,000",

@@ -183,7 +183,7 @@ _LEASES: Final = {
         "Revoke a lease and delete its keys.", "LEASE", "15"
     ),
     "lease_keepalive": _read(Who.OWNER, urgent=True).described("Renew a lease.", "LEASE", "15"),
-    "lease_list": _read(Who.OWNER).described("List all leases, or show one.", "LEASE? key? from? limit?"),
+    "lease_list": _read(Who.OWNER).described("List all leases, or show one.", "LEASE? key? among? from? limit?"),
 }
 _QUEUES: Final = {
     "work_status": _read(Who.BY_KEYS).described(

@@ -35,7 +35,7 @@ from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import END, QUIET, START, Argument, command, key_range, utf8
 from ddb.tools.cli.console import OK, UsageError, complain, new_file
 from ddb.tools.cli.keys.changes import ask_about_the_past, history_pages
-from ddb.tools.cli.keys.leased_keys import LeasedKeys
+from ddb.tools.cli.keys.leased_keys import leased_among
 from ddb.tools.cli.keys.queue_items import is_delayed
 from ddb.tools.cli.progress import Progress, Show, insist
 from ddb.util.plural import plural
@@ -161,7 +161,6 @@ class Exporter:
         self._patience_s = patience_s
         self._show = show
         self._cluster = str(client.status().get("cluster"))
-        self._leased = LeasedKeys(client)
         self._from_rev = 0  # the revision at which the first page was read
         self._last_key: str | None = None
 
@@ -174,7 +173,7 @@ class Exporter:
         rev, left_out = self._from_rev, 0
         with tempfile.SpooledTemporaryFile(CHUNK_BYTES) as changes:
             for page in self._pages():
-                read_at, leased = time.time(), self._leased.among(page["items"])
+                read_at, leased = time.time(), self._leased(page["items"])
                 items = [item for item in page["items"] if not (item["key"] in leased or is_held(item["key"]))]
                 left_out += len(page["items"]) - len(items)
                 if self._from_rev:
@@ -203,6 +202,10 @@ class Exporter:
             summary += f" Left out {plural(left_out, 'key')} that belonged to a lock or a lease."
         return summary
 
+    def _leased(self, entries: list[dict[str, Any]]) -> set[str]:
+        """The keys of those items or changes that have a lease now."""
+        return leased_among(self._client, [one["key"] for one in entries if "value" in one and "ttl" not in one])
+
     def _write(self, out: BinaryIO, lines: list[bytes], about_keys: bool = True) -> None:
         if out.isatty():  # escape first, so that the checksum fits what a program captures from the terminal
             lines = [escaped(line[:-1].decode()).encode() + b"\n" for line in lines]
@@ -226,7 +229,7 @@ class Exporter:
         try:
             for page in history_pages(self._client, fields, timeout_s=self._patience_s):
                 changes = [change for change in page["changes"] if self._has(change["key"])]
-                read_at, leased = time.time(), self._leased.among(changes)
+                read_at, leased = time.time(), self._leased(changes)
                 for change in changes:
                     is_leased = change["key"] in leased and "ttl" not in change
                     if "value" not in change or _ends_earlier(change, is_leased):

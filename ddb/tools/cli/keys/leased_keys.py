@@ -11,10 +11,21 @@ from ddb.errors import DdbError, Forbidden
 from ddb.tools.cli import calls
 
 ASKED_AT_ONCE: Final = 500
+KEYS_PER_REQUEST: Final = 1000
 
 
 def leased_among(client: Client, keys: Sequence[str]) -> set[str]:
     """Return those of `keys` that have a lease. The user must have the right to read them."""
+    found: set[str] = set()
+    for first in range(0, len(keys), KEYS_PER_REQUEST):
+        some = list(keys[first : first + KEYS_PER_REQUEST])
+        reply = client.call({"op": "lease_list", "among": some, "limit": 1})
+        found.update(reply["leased"] if "leased" in reply else _ask_for_each(client, some))
+    return found
+
+
+def _ask_for_each(client: Client, keys: Sequence[str]) -> set[str]:
+    """Like `leased_among`, for a node of 5.9.0 during an upgrade."""
     found = set()
     for key, outcome in zip(keys, _lists(client, "key", keys), strict=True):
         if isinstance(outcome, DdbError) and not isinstance(outcome, Forbidden):
@@ -35,23 +46,6 @@ def all_leased(client: Client) -> set[str]:
         elif "lease" not in outcome.fields:  # otherwise the lease has just ended
             raise outcome
     return found
-
-
-class LeasedKeys:
-    """Tells which entries of later scans and history pages have a lease, with few requests."""
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        status = client.status()
-        # The list is valid for the keys that nobody has written after `_rev`. Only administrators see all leases.
-        self._rev = 0 if "allow" in status else status["log"]["applied"]
-        self._listed = all_leased(client) if self._rev else set()
-
-    def among(self, entries: Sequence[dict[str, Any]]) -> set[str]:
-        """Return the keys of those `entries` that have a lease."""
-        values = [one for one in entries if "value" in one and "ttl" not in one]
-        listed = {one["key"] for one in values if one["key"] in self._listed and one["rev"] <= self._rev}
-        return listed | leased_among(self._client, list({one["key"] for one in values if one["rev"] > self._rev}))
 
 
 def _lists(client: Client, field: str, values: Sequence[Any]) -> Iterator[Outcome]:

@@ -10,9 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
+import ddb
 from ddb.storage import sqlite_times
 from ddb.tools.cli import main
 from ddb.tools.cli.import_export import export_data, import_data, import_source
+from ddb.tools.cli.keys.leased_keys import leased_among
 from tests.support import processes
 from tests.support.fake_server import failure
 from tests.support.harness import Cluster
@@ -211,4 +213,22 @@ def test_an_export_leaves_out_the_leased_keys_of_other_users(tmp_path):
         admin.put("a/online", 1, lease=admin.lease(600))
         admin.put("a/plain", 1)
         ran = processes.ddb(server, "--credentials", file, "export", "-", "--prefix", "a/")
+        with ddb.connect(server, credentials=file) as reader, pytest.raises(ddb.Forbidden):
+            reader.call({"op": "lease_list", "among": ["a/online", "b/hidden"]})
     assert read(ran.stdout)[0] == {"a/plain": 1}
+
+
+@pytest.mark.parametrize("unknown_field", ["", "among"], ids=["today", "5.9.0"])
+def test_leased_keys_are_found_among_many(client, monkeypatch, unknown_field):
+    keys = [f'"{number}\\🦉' for number in range(2100)]
+    with client.lease(600) as lease:
+        for key in keys[::700]:
+            client.put(key, 1, lease=lease)
+        client.put(keys[1], 1)
+        call = client.call
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "call", lambda request: call({**request, unknown_field: None}))
+            assert leased_among(client, keys) == set(keys[::700])
+    for among in ("a", [1], ["a"] * 10_001):
+        with pytest.raises(ddb.BadRequest, match="must be a list of at most 10,000 keys"):
+            client.call({"op": "lease_list", "among": among})

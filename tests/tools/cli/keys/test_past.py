@@ -66,14 +66,13 @@ class Node(stored_state.Db):
         self.open()
 
     def call(self, request, **_):
-        if request["op"] == "lease_list":
+        if request["op"] == "lease_list" and "key" in request:
             return {"leases": [1] if request["key"] in self.machine.leases.of else []}
+        if request["op"] == "lease_list":
+            return {"leased": [key for key in request["among"] if key in self.machine.leases.of]}
         if request["op"] == "history" or "rev" in request:
             return self.read(**request)
         return strict_json.decode(self.history.answer(self.store, prepare_read(request), self.machine.applied))
-
-    def _call_many(self, requests, timeout_s):
-        return map(self.call, requests)
 
     call_once = write
 
