@@ -17,6 +17,7 @@ import math
 import re
 from collections.abc import Callable, Iterable
 from typing import Any, Final
+lazy from decimal import Decimal
 
 from ddb.errors import BadRequest, DdbError, TooLarge
 
@@ -73,7 +74,28 @@ def _finite(text: str) -> float:
     return value
 
 
+def exact_float(text: str) -> float:
+    """Parse the number in `text`. Raises BadRequest if a double would lose some of its digits.
+
+    A double may be written in its shortest form, as `encode` does, or rounded to any length, as C's `%.17g` does. So
+    0.1 and 0.10000000000000001 both pass, but 1.000000000000000001 does not.
+    """
+    number = float(text)
+    if math.isfinite(number):
+        if repr(number) == text:
+            return number
+        digits = text.lower().partition("e")[0].replace(".", "").replace("_", "").strip("+-0")
+        if not digits:
+            return number
+        if number and Decimal(text) in (Decimal(repr(number)), Decimal(f"{number:.{len(digits) - 1}e}")):
+            return number
+    shown = text if len(text) <= SHORT_STRING else f"{text[:SHORT_STRING]}…"
+    raise BadRequest(f'ddb can\'t store {shown} exactly as a number. Put it in quotes, like "{shown}".')
+
+
 _DECODER: Final = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse_constant)
+EXACT: Final = json.JSONDecoder(parse_float=exact_float, parse_constant=_refuse_constant)
+"""The decoder for the command line's input. It refuses a number that a node would round."""
 
 
 def decode(payload: bytes) -> dict[str, Any]:
@@ -87,12 +109,12 @@ def decode(payload: bytes) -> dict[str, Any]:
     return value
 
 
-def decode_value(payload: bytes) -> Any:
+def decode_value(payload: bytes, decoder: json.JSONDecoder = _DECODER) -> Any:
     """Like `decode`, with the same checks and errors, but `payload` may be any JSON value, and not only an object."""
     size = len(payload)
     if size > VALUES_MAX:
-        _check_count(payload)
-    value = decode_trusted(payload)
+        check_count(payload)
+    value = decode_trusted(payload, decoder)
     if BACKSLASH in payload:  # searching for b"\\u" would be more exact, but ten times as slow
         _check_surrogates(payload)
     # Deep nesting needs two bytes for each level, and a "[" (byte 91) or a second "{".
@@ -107,7 +129,7 @@ def optional(request: dict[str, Any], name: str, default: Any) -> Any:
     return default if value is None else value
 
 
-def decode_trusted(payload: bytes) -> Any:
+def decode_trusted(payload: bytes, decoder: json.JSONDecoder = _DECODER) -> Any:
     """Decode JSON that ddb itself has encoded: a log record, a peer's message, a reply.
 
     Such JSON may wrap a client's value a few levels deeper than a client may go, so its depth is not checked. Raises
@@ -115,21 +137,21 @@ def decode_trusted(payload: bytes) -> Any:
     """
     try:
         text = payload.decode()
-        value, end = _DECODER.raw_decode(text)
+        value, end = decoder.raw_decode(text)
         if end == len(text):
             return value
     except ValueError, RecursionError:
         pass
-    return _decode_slowly(payload)
+    return _decode_slowly(payload, decoder)
 
 
-def _decode_slowly(payload: bytes) -> Any:
+def _decode_slowly(payload: bytes, decoder: json.JSONDecoder) -> Any:
     """The slow path of `decode_trusted`: allow whitespace around the value, or raise BadRequest with the reason."""
     try:
         text = payload.decode()
         rest = text.lstrip(_WHITESPACE)
         start = len(text) - len(rest)
-        value, end = _DECODER.raw_decode(rest)
+        value, end = decoder.raw_decode(rest)
     except UnicodeDecodeError:
         raise BadRequest("The message is not UTF-8; send JSON in UTF-8.") from None
     except json.JSONDecodeError as error:
@@ -159,20 +181,22 @@ def check_own(payload: bytes, flat: bool = False) -> None:
         _check_depth(payload, DEPTH_MAX + WRAPPING_LEVELS)
 
 
-def _check_count(payload: bytes) -> None:
+def check_count(payload: bytes) -> None:
     """Raise TooLarge if there are more than VALUES_MAX separators outside of strings."""
     if len(payload.translate(None, _NOT_STRUCTURE)) <= VALUES_MAX:
         return
-    if _count_separators(_outside_strings(payload)) > VALUES_MAX:
+    # Each removed string costs memory, and this many already have too many separators between them.
+    if _count_separators(_outside_strings(payload, VALUES_MAX + 2)) > VALUES_MAX:
         raise TooLarge(_TOO_MANY)
 
 
-def _outside_strings(payload: bytes) -> bytes:
-    """The brackets, commas and colons of the JSON in `payload` that are not part of a string."""
+def _outside_strings(payload: bytes, strings_max: int = 0) -> bytes:
+    """The brackets, commas and colons of the JSON in `payload` that are not part of a string. Unless
+    `strings_max` is 0, the strings after that many are not removed."""
     if BACKSLASH in payload:
         payload = payload.replace(b"\\\\", b"").replace(b'\\"', b"")
     # Most strings hold none of those characters and shrink to "", which is much faster to remove than with `_STRING`.
-    return _STRING.sub(b"", payload.translate(None, _NOT_STRUCTURE).replace(b'""', b""))
+    return _STRING.sub(b"", payload.translate(None, _NOT_STRUCTURE).replace(b'""', b""), count=strings_max)
 
 
 def _count_separators(payload: bytes) -> int:

@@ -267,7 +267,7 @@ def parse_json(text: str, what: str) -> Any:
     """Decode the JSON `text`. Raises UsageError if it is invalid. `what` names the text in that error, such as
     "The value"."""
     try:
-        return strict_json.decode_value(text.encode("utf-8", "surrogateescape"))
+        return strict_json.decode_value(text.encode("utf-8", "surrogateescape"), strict_json.EXACT)
     except DdbError as error:
         raise UsageError(error.message.replace("The message", what)) from None
 

@@ -355,7 +355,7 @@ def decoded(line: bytes) -> dict[str, Any]:
     if len(line) > LINE_BYTES_MAX:
         raise BadRequest(f"The line is longer than {LINE_BYTES_MAX >> 20} MiB.")
     try:
-        record = strict_json.decode_value(line)
+        record = strict_json.decode_value(line, strict_json.EXACT)
     except (BadRequest, TooLarge) as error:
         raise BadRequest(error.message.replace("The message", "The line")) from None
     if not isinstance(record, dict):

@@ -6,11 +6,10 @@ it has left out.
 
 from __future__ import annotations
 
-import math
+import io
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 from ddb.tools.cli.console import printable_json
@@ -61,19 +60,24 @@ class Document:
                 )
 
 
-def exact_float(text: str) -> float:
-    """Parse the number in `text`. Raises Refused if converting it to a float would lose digits."""
-    number = float(text)
-    if math.isfinite(number):
-        digits = text.lower().partition("e")[0].replace(".", "").replace("_", "").strip("+-0")
-        if not digits or (number and Decimal(f"{number:.{len(digits) - 1}e}") == Decimal(text)):
-            return number
-    raise Refused(f"ddb can't store {text[:SHOWN_MAX]} exactly as a number. Put it in quotes, like {shown(text)}.")
+def substituted(pattern: re.Pattern[str], replacement: Callable[[re.Match[str]], str], text: str) -> str:
+    """Like `pattern.sub`, which would need up to 80 bytes of memory for each match."""
+    result, at = io.StringIO(), 0
+    for found in pattern.finditer(text):
+        result.write(text[at : found.start()] + replacement(found))
+        at = found.end()
+    return result.getvalue() + text[at:]
 
 
 def shown(value: Any) -> str:
     """Format `value` for an error message: as JSON, and shortened if it is long."""
-    text = printable_json(value.encode(errors="replace").decode() if isinstance(value, str) else value)
+    if isinstance(value, str):
+        value = value[:SHOWN_MAX].encode(errors="replace").decode()
+    return shortened(printable_json(value))
+
+
+def shortened(text: str) -> str:
+    """Cut `text` off after SHOWN_MAX characters."""
     return text if len(text) <= SHOWN_MAX else f"{text[: SHOWN_MAX - 1]}…"
 
 

@@ -16,9 +16,10 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
-from ddb.strict_json import DIGITS_MAX
+from ddb.errors import BadRequest, TooLarge
+from ddb.strict_json import DIGITS_MAX, check_count, exact_float
 from ddb.tools.cli.import_export.export_data import is_about_export
-from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, exact_float, shown
+from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, shown
 from ddb.tools.cli.import_export.import_formats.records import (
     BOOKKEEPING,
     ENCODED,
@@ -147,8 +148,9 @@ def _in_pages(replies: list[dict[str, Any]], name: str) -> list[Any]:
 def has_comment(text: str) -> bool:
     """Whether the first thing that is wrong with `text` as JSON is a comment."""
     try:
+        check_count(text.encode())
         list(_values(text))
-    except Refused as error:
+    except (Refused, TooLarge) as error:
         return error.message == NO_COMMENTS
     return False
 
@@ -168,6 +170,8 @@ def _values(text: str) -> Iterator[tuple[Any, int]]:
                 raise Refused("The JSON is incomplete. Was the file cut off?", error.lineno) from None
             cause = f"{error.msg.removesuffix(' at')} (character {error.colno})"
             raise Refused(f"This is not valid JSON: {cause}. Expected input like {EXAMPLES}.", error.lineno) from None
+        except BadRequest as error:
+            raise Refused(error.message) from None
         except RecursionError:
             raise Refused("The JSON is nested too deeply.") from None
         except ValueError:
@@ -179,7 +183,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         for name, value in pairs:
-            if repr(value) != repr(found[name]):
+            if value is not found[name] and repr(value) != repr(found[name]):
                 raise Refused(f"The name {shown(name)} appears twice in an object, with different values. Remove one.")
     return found
 

@@ -11,12 +11,21 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from ddb.protocol.commands import KEY_BYTES_MAX
 from ddb.tools.cli.import_export.import_formats import env_files
-from ddb.tools.cli.import_export.import_formats.documents import NOT_UTF8, Document, Entry, Refused, listed, shown
+from ddb.tools.cli.import_export.import_formats.documents import (
+    NOT_UTF8,
+    Document,
+    Entry,
+    Refused,
+    listed,
+    shown,
+    substituted,
+)
 
 BLANK: Final = " \t\f"
 ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
-_KEY: Final = re.compile(r"((?:[^\\=: \t\f]|\\.)*)[ \t\f]*[=:]?[ \t\f]*")
+_KEY: Final = re.compile(r"((?:[^\\=: \t\f]++|\\.)*+)[ \t\f]*[=:]?[ \t\f]*")
 _ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|.)")
 # Values whose author may have expected the rules of a `.env` file.
 _SURPRISING: Final = re.compile(r"""^["']|[ \t]#|[ \t]$|^[A-Za-z]:\\[^\\]""")
@@ -91,6 +100,8 @@ def _as_java(text: str) -> Document:
     lines = text.split("\n")
     for number, line in logical_lines(text):
         _, key, value = _KEY.split(line, maxsplit=1)
+        if len(key) > len(r"\u0000") * KEY_BYTES_MAX:  # too long even if it has only escapes, which are slow to decode
+            raise Refused(f"The key {shown(key)} has more than {KEY_BYTES_MAX:,} bytes.", number)
         document.entries.append(Entry({"key": _unescaped(key, number), "value": _unescaped(value, number)}, number))
         if _SURPRISING.search(value) or _DRIVE.search(lines[number - 1]):
             surprising.append(key)
@@ -158,6 +169,6 @@ def _unescaped(written: str, line: int) -> str:
         return ESCAPES.get(escape[1], escape[1])
 
     try:  # Java writes an emoji as two escapes, a UTF-16 surrogate pair
-        return _ESCAPE.sub(character, written).encode("utf-16", "surrogatepass").decode("utf-16")
+        return substituted(_ESCAPE, character, written).encode("utf-16", "surrogatepass").decode("utf-16")
     except UnicodeDecodeError:
         raise Refused(f"{shown(written)} contains an unpaired surrogate.", line) from None

@@ -1,13 +1,13 @@
 """Detects the format of a file for `ddb import`, and calls the reader for it.
 
 `--format` comes first. Without it, JSON is recognized by its content, whatever the file is called. The other formats
-are recognized by the file's extension. If that does not help, all readers are tried, and the file is refused if they
-disagree. For example, PORT=8050 is a number in TOML, but a string in a `.env` file.
+are recognized by the file's extension, and so are those that ddb does not read. If that does not help, all readers are
+tried, and the file is refused if they disagree. For example, PORT=8050 is a number in TOML, but a string in a `.env`
+file.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import json
 import re
@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from pathlib import PurePath
 from typing import Any, Final
 
+from ddb import strict_json
+from ddb.errors import TooLarge
 from ddb.tools.cli.import_export.import_formats import (
     csv_files,
     env_files,
@@ -23,7 +25,7 @@ from ddb.tools.cli.import_export.import_formats import (
     records,
     toml_files,
 )
-from ddb.tools.cli.import_export.import_formats.documents import NOT_UTF8, Document, Refused, shown
+from ddb.tools.cli.import_export.import_formats.documents import NOT_UTF8, Document, Refused, shortened, shown
 
 FORMATS: Final = {
     "jsonl": "JSON lines",
@@ -36,6 +38,14 @@ FORMATS: Final = {
     "properties": "a .properties file",
 }
 ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env", "csv": "csv", "tsv": "csv"}
+UNREAD: Final = {
+    "INI": ("ini", "cfg", "cnf"),
+    "YAML": ("yaml", "yml"),
+    "XML": ("xml", "plist"),
+    "HCL": ("hcl", "tf", "tfvars"),
+    "HOCON": ("hocon",),
+}
+"""The extensions of formats that ddb does not read. Another reader might accept such a file, but change its values."""
 NO_TEXT: Final = {
     "\x1f\udc8b": "It is compressed. Decompress it with gunzip and import the result.",
     "PK\x03\x04": "It is a workbook or an archive. Save the sheet as CSV UTF-8.",
@@ -46,6 +56,7 @@ _LIKE_RECORD: Final = re.compile(rb'\{\s*"key"\s*:.*\}')
 _LIKE_JSON: Final = re.compile(r'\s*(?:\{|\[\s*(?:[{\]]|\Z|\[\s*[{"\d]|(?:"[^"\n]*"|[\d.-]+)\s*(?:,|\]\s*\Z)))')
 _LIKE_COMMENTED_JSON: Final = re.compile(r"(?ms)\s*/[/*].*?^[ \t]*[{\[]")
 _LIKE_TOML: Final = re.compile(r"(?m)^[ \t]*\[.*\][ \t]*(?:#.*)?$")
+_LIKE_VERSION: Final = re.compile(r"(?m)^[\w. \t-]*+=[ \t]*(\d+\.\d+0)[ \t]*(?:#.*)?$")  # as in `python = 3.10`
 _LIKE_SHELL: Final = re.compile(r"(?m)^[ \t]*export[ \t]+\w+=")
 
 
@@ -72,8 +83,9 @@ def of_lines(lines: Iterator[bytes], asked: str | None) -> str | None:
 def _object_in(line: bytes) -> dict[str, Any]:
     """The JSON object in `line`, or an empty one."""
     try:
+        strict_json.check_count(line)
         found = json.loads(line.decode()) if line.startswith(b"{") else {}
-    except ValueError, RecursionError:
+    except ValueError, RecursionError, TooLarge:
         return {}
     return dict(found)
 
@@ -84,9 +96,7 @@ def read(saved: str, name: str, asked: str | None) -> Document:
     format is unknown or ambiguous, or if it is invalid in that format."""
     text = saved.replace("\r\n", "\n").replace("\r", "\n")
     _refuse_binary(text)
-    form = asked or _by_name(name)
-    if asked is None and _LIKE_JSON.match(text):
-        form = "json"
+    form = asked or ("json" if _LIKE_JSON.match(text) else _by_name(name))
     if form == "properties" or (form is None and name.lower().endswith(".properties") and not _is_misnamed(text)):
         return properties_files.read(text, is_guessed=asked is None)
     _refuse_other_bytes(text, "" if form else "add --format properties if it is a Java file, ")
@@ -101,12 +111,22 @@ def read(saved: str, name: str, asked: str | None) -> Document:
         return readers[form]()
     found = []
     for reader in readers.values():
-        with contextlib.suppress(Refused):
+        try:
             found.append(reader())
+        except env_files.Disputed as error:  # TOML would accept the value, and keep its backslashes
+            raise Refused(f"{error.message} If the file is TOML, add --format toml.", error.where) from None
+        except Refused:
+            continue
     for one, other in itertools.combinations(found, 2):
         _refuse_difference(one, other)
     if [document.form for document in found] == ["env"]:
         properties_files.check_lookalike(text, found[0])
+    if [document.form for document in found] == ["toml"] and (version := _LIKE_VERSION.search(text)):
+        raise Refused(
+            f"The format is ambiguous. As TOML, {shortened(version[1])} is the number {float(version[1])}. As INI, "
+            "which ddb does not read, it is text. Put it in quotes, or add --format toml.",
+            text.count("\n", 0, version.start()) + 1,
+        )
     if not found and _LIKE_COMMENTED_JSON.match(text):
         raise Refused(json_files.NO_COMMENTS, text.count("\n", 0, text.index("/")) + 1)
     # If every reader has refused the file, run the most likely one again to raise its error.
@@ -114,9 +134,16 @@ def read(saved: str, name: str, asked: str | None) -> Document:
 
 
 def _by_name(name: str) -> str | None:
-    """The format that a file name like app.toml, .env or .env.local suggests, or None."""
+    """The format that a file name like app.toml, .env or .env.local suggests, or None. Raises Refused if ddb does not
+    read that format."""
     file = PurePath(name).name.lower()
     ending = file.rpartition(".")[2] if "." in file else ""
+    for form, endings in UNREAD.items():
+        if ending in endings:
+            raise Refused(
+                f'ddb does not read {form} files (.{ending}). Convert the file to JSON like {{"city":"Oslo"}}. '
+                "If it is really TOML or has only lines like CITY=Oslo, add --format toml or --format env."
+            )
     return ENDINGS.get(ending, "env" if file.startswith(".env.") else None)
 
 
