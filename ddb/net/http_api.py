@@ -12,7 +12,8 @@ native protocol. The service knows nothing of HTTP.
 - 503 always means that nothing was done, because HTTP clients retry such a request automatically. A write that may have
   been applied gets 504.
 - A write is refused if it has a part that ddb would ignore but that changes its meaning, such as a condition in the
-  query string, or a misspelt parameter. Other unused parameters are named in the header `X-Ddb-Ignored`.
+  query string, or a misspelt parameter. So is a read with a misspelt parameter. Other unused parameters are named in
+  the header `X-Ddb-Ignored`.
 """
 
 from __future__ import annotations
@@ -238,7 +239,7 @@ def _names_in_unused_body(request: Request) -> list[str]:
 def check_unused(native: NativeRequest, operation: Operation) -> list[str]:
     """Return the parameters that did not become fields of `native`, which is a request for `operation`.
 
-    Raises BadRequest if it is a write, and lacks a field that its sender has misspelt or put in the wrong place.
+    Raises BadRequest if it lacks a field that its sender has misspelt or put in the wrong place.
     """
     source, request = native.source, native.request
     is_rpc = source.path == "/rpc"
@@ -256,6 +257,10 @@ def check_unused(native: NativeRequest, operation: Operation) -> list[str]:
             refuse_restraint(request["op"], name, source.query[name])
     if source.method == "PUT" and not source.body:  # `?value=5` must not store the empty string
         request = {name: value for name, value in request.items() if name != "value"}
+    if source.path == "/watch" and "prefix" not in source.query:  # `watch` has filled in the default
+        request = {**request, "prefix": None}
+    if source.method in ("GET", "HEAD"):  # no parameter can stand for a field that a query can't have
+        request = {**dict.fromkeys(set(operation.fields) - FIELDS.keys(), False), **request}
     if found := find_near_miss(places, request, operation):
         name, meant = found
         place = "query" if meant in FIELDS and not is_rpc else "body"

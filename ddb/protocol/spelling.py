@@ -1,7 +1,7 @@
 """Guesses which of ddb's names somebody meant by a wrong one.
 
-There are two degrees of certainty. `near_miss` is sure enough to refuse a write, so it must let unrelated names such as
-`ts` or `tag` pass. `nearest` only feeds "Did you mean …?", so it may guess more freely.
+There are two degrees of certainty. `near_miss` is sure enough to refuse a request, so it must let unrelated names such
+as `ts` or `tag` pass. `nearest` only feeds "Did you mean …?", so it may guess more freely.
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ _SYNONYMS: Final = {
     "prefix": "key keyprefix startswith beginswith pfx prfx",
     "start": "key startkey rangestart from fromkey begin first min after since gt gte",
     "end": "endkey rangeend to tokey stop until before last max upto finish lt lte",
-    "to": "name node member target",
-    "rev": "revision modrevision mod index modifyindex previndex cas",
+    "from": "since start after rev revision fromrev startrev startrevision",
+    "to": "name node member target until end before torev",
+    "limit": "count top pagesize perpage maxresults",
+    "reverse": "desc descending",
+    "rev": "revision modrevision mod index modifyindex previndex cas at asof version",
     "seq": "sequence",
     "exists": "prevexist prevexists createrevision absent",
     "then": "ops operations do",

@@ -2,7 +2,8 @@
 
 A server ignores such a field, so that newer clients can talk to it, and its reply names the field in `ignored`. But a
 typo must never change what a write does: `{"op":"delete_range","start":"a","ned":"b"}` would delete everything from `a`
-on. So a write is refused if an unknown field is a near miss of one of its own fields that is absent.
+on. Nor must a read answer another question, as `{"op":"count","prefx":"a"}` would. So both are refused if an unknown
+field is a near miss of one of their own fields that is absent.
 
 Only requests are checked, never entries of the log. So these rules may change without a new feature level.
 """
@@ -14,29 +15,32 @@ from typing import Any, Final
 
 from ddb.errors import BadRequest
 from ddb.protocol.foreign_fields import NAME_MAX, refuse_foreign
-from ddb.protocol.operations import SESSION_FIELDS, Action, Operation, Retry
+from ddb.protocol.operations import SESSION_FIELDS, Action, Operation, Ordering, Retry, Who
 from ddb.protocol.spelling import near_miss, nearest
 from ddb.strict_json import encode
 
 IGNORED_MAX: Final = 10  # a reply names at most this many ignored fields
-# The search for near misses is slow, so a write with more unknown fields than this is refused.
+# The search for near misses is slow, so a request with more unknown fields than this is refused.
 UNKNOWN_MAX: Final = 1000
 # A client may put back a whole item that it has read. The item has these fields, besides those of a put.
 _OF_AN_ITEM: Final = frozenset({"ok", "found", "rev", "created", "version", "leader", "lag"})
+_CACHE_BUSTER: Final = "rnd"  # it is one letter away from `end`, but web pages add it to reads
 
 Request = dict[str, Any]
 
 
 def check_unknown(request: Request, operation: Operation) -> list[str]:
-    """Return the fields of `request` that its `operation` ignores. Raises BadRequest if it is a write that must not
-    ignore one of them."""
+    """Return the fields of `request` that its `operation` ignores. Raises BadRequest if it must not ignore one of
+    them."""
     known = operation.known_fields
     if request["op"] == "put" and "created" in request:
         known |= _OF_AN_ITEM
     # A field that is null counts as absent. A tuple can't come from JSON, so the server has added that field itself.
     names = [name for name, value in request.items() if name not in known and not isinstance(value, tuple | None)]
-    if operation.action is not Action.QUERY and len(names) > UNKNOWN_MAX:
-        raise BadRequest(f"The write has over {UNKNOWN_MAX} unknown fields, so nothing was done; put data in `value`.")
+    if _is_checked(operation) and len(names) > UNKNOWN_MAX:
+        raise BadRequest(
+            f"The request has over {UNKNOWN_MAX} unknown fields, so nothing was done; put data in `value`."
+        )
     if operation.action is Action.WRITE:
         refuse_foreign(request, names)
     if found := find_near_miss(names, request, operation):
@@ -47,11 +51,17 @@ def check_unknown(request: Request, operation: Operation) -> list[str]:
     return names
 
 
+def _is_checked(operation: Operation) -> bool:
+    """Whether `operation` changes something or reads data. Servers of different releases send each other the rest."""
+    return operation.action is not Action.QUERY or operation.ordering is Ordering.READ or operation.who is Who.BY_KEYS
+
+
 def find_near_miss(names: Collection[str], request: Request, operation: Operation) -> tuple[str, str] | None:
-    """If `request` changes something, find one of the unknown `names` that stands for a field that it lacks. Returns
-    that name and the field."""
-    if operation.action is Action.QUERY:
+    """Find one of the unknown `names` that stands for a field that `request` lacks. Returns that name and the field."""
+    if not _is_checked(operation):
         return None
+    if operation.action is Action.QUERY:
+        names = [name for name in names if name != _CACHE_BUSTER]
     own = (*operation.fields, *(SESSION_FIELDS if operation.retry is Retry.IN_SESSION else ()))
     absent = [field for field in own if request.get(field) is None and not (field == "value" and field in request)]
     return next(((name, meant) for name in names if (meant := near_miss(name, absent))), None)

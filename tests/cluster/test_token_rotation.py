@@ -66,7 +66,7 @@ def test_the_copy_gets_more_rights_than_one_request_can_grant(cluster, user):
     ("words", "why"),
     [
         (["add", "new", "--like", "adm%"], "There is no user 'adm%' to copy"),
-        (["add", "new", "--like", ""], "There is no user '' to copy"),
+        (["add", "new", "--like", ""], "--like is empty"),
         (["add", "admin", "--like", "admin"], "choose another name"),
         (["add", "new", "--like", "admin", "--allow", "secret/:none"], "Use it alone"),
         (["add", "new", "--like", "admin", "--metrics"], "Use it alone"),

@@ -110,9 +110,9 @@ def test_a_secured_node_and_registry_give_help_on_connecting_and_authenticating(
 
 
 def test_a_reply_lists_ignored_fields_but_the_session_does_not_cache_that_list(talk: Talk) -> None:
-    reply = talk.ask(op="scan", prefx="a", id=7)
+    reply = talk.ask(op="scan", prefix="a", prefx="a", id=7)
     assert (reply["id"], reply["ignored"]) == (7, ["prefx"]) and "`prefix`" in reply["hint"]
-    assert talk.ask(op="get", kye="a")["ignored"] == ["kye"], "also an error names them"
+    assert talk.ask(op="get", name="a")["ignored"] == ["name"], "also an error names them"
     many = {f'{n}"\\🐬' * 50: n for n in range(20)}
     assert talk.ask(op="ping", **many)["ignored"] == [name[:60] for name in many][:10]
     incr = {"op": "incr", "key": "typos", "client": talk.ask(op="session_open")["client"], "seq": 1}
@@ -143,6 +143,38 @@ def test_a_write_with_a_misspelled_field_is_refused_with_a_suggestion(alone: Clu
     assert talk.ask(op="get", key="log/3")["rev"] == rev
 
 
+@pytest.mark.parametrize(
+    ("target", "meant"),
+    [
+        ("/kv/k?revision=7", "rev"),
+        ("/kv/k?version=2", "rev"),
+        ("/kv?key=k&Rev=7", "rev"),
+        ("/kv?prefx=a/", "prefix"),
+        ("/kv?prefix=a/&keys-only", "keys_only"),
+        ("/history?prefx=a/", "prefix"),
+        ("/history?key=k&since=7", "from"),
+        ("/watch?prefx=a/", "prefix"),
+        ("/watch?key=k&rev=7", "from"),
+    ],
+)
+def test_a_read_with_a_misspelled_parameter_is_refused(talk: Talk, target: str, meant: str) -> None:
+    response = talk.send(http("GET", target)).response()
+    assert response.status == 400 and f"Did you mean `{meant}` in the query?" in response.json["message"]
+
+
+def test_a_read_with_a_misspelled_field_is_refused(alone: Cluster, talk: Talk) -> None:
+    assert "Did you mean `prefix`?" in talk.ask(op="count", prefx="a/")["message"]
+    with Talk(alone.addresses) as web:
+        assert web.send(http("POST", "/rpc", b'{"op":"count","prefx":"a/"}')).response().status == 400
+
+
+def test_a_read_may_have_the_parameters_that_browsers_and_proxies_add(talk: Talk) -> None:
+    added = "_=1&t=1&ts=1&v=1&cb=1&rnd=1&rand=1&nocache&utm_source=x&trace_id=1&pretty&raw&brief"
+    assert talk.send(http("PUT", "/kv/cached", b"v")).response().status in (200, 201)
+    for target in ("/kv/cached", "/kv", "/history", "/status"):
+        assert talk.send(http("GET", f"{target}?{added}")).response().status == 200, target
+
+
 def test_http_names_ignored_parameters_in_a_header(talk: Talk) -> None:
     def ignored(*request: object, **headers: str) -> str | None:
         return talk.send(http(*request, **headers)).response().headers.get("x-ddb-ignored")
@@ -154,8 +186,8 @@ def test_http_names_ignored_parameters_in_a_header(talk: Talk) -> None:
     )
     assert ignored("POST", "/rpc?a=1", b'{"op":"ping","b":1}') == "a, b"
     assert ignored("DELETE", "/kv/h?note") == "note"
-    assert talk.send(http("GET", "/kv?prefx=a")).response().json["ignored"] == ["prefx"]
-    assert talk.send(http("GET", "/watch?prefx=a")).response("HEAD").headers["x-ddb-ignored"] == "prefx"
+    assert talk.send(http("GET", "/kv?prefix=a&prefx=a")).response().json["ignored"] == ["prefx"]
+    assert talk.send(http("GET", "/watch?prefix=a&prefx=a")).response("HEAD").headers["x-ddb-ignored"] == "prefx"
 
 
 # --- web pages

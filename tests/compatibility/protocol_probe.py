@@ -69,7 +69,7 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "scrub"},
         {"op": "ping", "heartbeats": True},
         {"op": "help", "about": "get"},
-        {"op": "count", "prefx": "a"},  # its reply has `ignored` and `hint`
+        {"op": "count", "prefix": "a", "prefx": "a"},  # its reply has `ignored` and `hint`
         {"op": "log", "from": 1, "limit": 10_000},
         {"op": "user_add", "name": "ada", "hash": hash_token("ada"), "allow": {"a": "r"}},
         {"op": "user_allow", "name": "ada", "allow": {"b": "r"}},
@@ -182,6 +182,9 @@ def _of_parameters(address: str, route: str) -> Iterator[str]:
 def _response(address: str, route: str) -> Response:
     method, target = route.split()
     body = b'{"op":"ping"}' if method in ("PUT", "POST") else b""
+    if target.startswith(("/watch", "/trace")):
+        with Talk(address) as talk:
+            if (head := talk.send(http(method, target, body)).response("HEAD")).status != 400:
+                return head  # the body of a stream never ends
     with Talk(address) as talk:
-        is_stream = target.startswith(("/watch", "/trace"))
-        return talk.send(http(method, target, body)).response("HEAD" if is_stream else method)
+        return talk.send(http(method, target, body)).response(method)

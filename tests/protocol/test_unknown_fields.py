@@ -1,4 +1,4 @@
-"""A near miss refuses a write, and every other unknown field is only reported."""
+"""A near miss refuses a write or a read of data, and every other unknown field is only reported."""
 
 from __future__ import annotations
 
@@ -38,9 +38,15 @@ def ignored(request: dict[str, Any]) -> list[str]:
         ({"op": "delete_range", "prefix": "a"}, "start", "strat from key after"),
         ({"op": "lease_grant"}, "ttl", "ttl_s"),
         ({"op": "transfer"}, "to", "name To"),
+        (RANGE, "end", "rnd"),
+        ({"op": "get", "key": "a"}, "rev", "revision Rev at"),
+        ({"op": "count"}, "prefix", "prefx"),
+        ({"op": "scan"}, "limit", "limt page_size"),
+        ({"op": "watch", "key": "a"}, "from", "form since start_revision"),
+        ({"op": "work_status"}, "queue", "queu"),
     ],
 )
-def test_a_write_with_a_misspelled_field_is_rejected_unless_the_correct_field_is_present(
+def test_a_request_with_a_misspelled_field_is_rejected_unless_the_correct_field_is_present(
     write: dict[str, Any], meant: str, names: str
 ) -> None:
     for name in names.split():
@@ -75,8 +81,9 @@ def test_a_write_with_an_unsupported_safety_option_such_as_dry_run_is_rejected(
     assert ignored({**write, name: harmless}) == ([] if harmless is None else [name])
 
 
-def test_a_read_is_never_refused() -> None:
-    assert ignored({"op": "scan", "prefx": "a", "if": {"rev": 1}, "after": "a"}) == ["prefx", "if", "after"]
+def test_a_read_ignores_a_condition_and_other_queries_ignore_even_a_near_miss() -> None:
+    assert ignored({"op": "scan", "if": {"rev": 1}, "rnd": 5}) == ["if", "rnd"]
+    assert ignored({"op": "ping", "heartbeat": True}) == ["heartbeat"]
 
 
 def test_a_field_of_another_operation_is_ignored() -> None:

@@ -35,11 +35,13 @@ UNREACHABLE_S: Final = 1.0  # without --timeout, a command gives up after this l
 DEFAULT_SERVER: Final = f"127.0.0.1:{NODE_PORT}"
 NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
 OPTION: Final = r"--?[A-Za-z]"  # how an option begins
+_TEXT_OPTIONS: Final = ("--key", "--value", "--if-value")  # the next word is a user's text, whatever it looks like
+_TEXTS: Final = ("value", "if_value", "argument", "command")  # the arguments that ddb only stores or passes on
 
 
 def file_to_read(text: str) -> File:
     """Mark an argument as the name of a file with a value or keys. Use it as an Argument's `kind`."""
-    return File(non_empty(text))
+    return File(text)
 
 
 class Argument:
@@ -53,6 +55,9 @@ class Argument:
     `args.choice`. `kind` is a function that checks and converts the typed string. `sets` gives values to other
     arguments when this flag is used. `replaces` names the positional argument that this option stands in for. In a
     FILE, DIR or PATH, a leading `~` is the home directory.
+
+    An empty word is often an unset shell variable, so only a user's text may be empty. Set `may_be_empty` for another
+    argument only if it can't widen or redirect a write.
     """
 
     def __init__(
@@ -63,6 +68,7 @@ class Argument:
         default: Any = None,
         sets: Mapping[str, Any] | None = None,
         replaces: str = "",
+        may_be_empty: bool = False,
     ) -> None:
         words = re.findall(r"[^\s,[\]]+", usage)
         self.usage = usage
@@ -79,11 +85,16 @@ class Argument:
         self.sets = sets or {}
         self.replaces = replaces
         self.reads_file = kind is file_to_read
+        self.may_be_empty = may_be_empty or (self.name in _TEXTS and not self.reads_file)
         self._kind = kind
 
     def convert(self, text: str) -> Any:
-        """Check the string that the user typed, and convert it to the argument's value. Raises UsageError if it is none
-        of the choices, or if `kind` refuses it."""
+        """Check the string that the user typed, and convert it to the argument's value. Raises UsageError if it is
+        empty or none of the choices, or if `kind` refuses it."""
+        if not text and not self.may_be_empty:
+            named = self.flags[-1] if self.flags else self.value
+            advice = " If you don't need it, leave it out." if self.flags or self.is_optional else ""
+            raise UsageError(f"{named} is empty, so nothing was done. Is a shell variable unset?{advice}")
         try:
             if self.choices and text not in self.choices:
                 raise argparse.ArgumentTypeError(f"{text!r} is not one of {', '.join(self.choices)}")
@@ -182,9 +193,7 @@ class Command:
         """The options for connecting (--server, …) and printing (--json, …)."""
         timeout = f"how long to wait for a response (default: {self.timeout_s:g}s)"
         given = [
-            Argument(
-                "--server HOST:PORT", f"comma-separated nodes (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty
-            ),
+            Argument("--server HOST:PORT", f"comma-separated nodes (default: $DDB_SERVER or {DEFAULT_SERVER})"),
             REGISTRY,
             NO_DISCOVER,
             CREDENTIALS,
@@ -341,13 +350,6 @@ def utf8(text: str) -> str:
     return text
 
 
-def non_empty(text: str) -> str:
-    """Refuse an empty argument, which is often an unset shell variable. Use it as an Argument's `kind`."""
-    if not text:
-        raise argparse.ArgumentTypeError("the value is empty")
-    return text
-
-
 def integer(text: str) -> int:
     """Parse a whole number of any size or sign. Use it as an Argument's `kind`."""
     try:
@@ -391,9 +393,9 @@ duration: Final = seconds(0.001, 1e9)
 revision: Final = whole(0, (1 << 63) - 1)
 positive: Final = whole(1, (1 << 63) - 1)
 
-PREFIX: Final = Argument("[PREFIX]", "only keys with this prefix (default: all keys)", utf8)
-START: Final = Argument("--start KEY", "start at this key", utf8)
-END: Final = Argument("--end KEY", "stop before this key", utf8)
+PREFIX: Final = Argument("[PREFIX]", "only keys with this prefix (default: all keys)", utf8, may_be_empty=True)
+START: Final = Argument("--start KEY", "start at this key", utf8, may_be_empty=True)
+END: Final = Argument("--end KEY", "stop before this key", utf8, may_be_empty=True)
 QUIET: Final = Argument("-q, --quiet", "print only errors")
 VALUE_OPTIONS: Final = (
     Argument("--value VALUE", "the value, even if it starts with @ or -", replaces="VALUE"),
@@ -445,7 +447,7 @@ def own_words(words: Iterable[str]) -> Iterator[str]:
     left = iter(words)
     while (word := next(left, "--")) != "--":
         yield word
-        if word in ("--key", "--value", "--if-value"):
+        if word in _TEXT_OPTIONS:
             next(left, None)
 
 
@@ -496,6 +498,8 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
                 raise UsageError(f"{flag} takes no value. Leave out {equals}{text}.")
             vars(args).update({option.name: True, **option.sets})
         elif equals or (left and not (option.is_optional and left[0].startswith("-"))):
+            if not equals and flag not in _TEXT_OPTIONS:
+                _refuse_option_as_value(command, option, flag, left[0])
             value = option.convert(text if equals else left.popleft())
             if flag.startswith("--if-") and getattr(args, option.name) not in (None, value):
                 raise UsageError(f"{flag} is given twice with conflicting values.")
@@ -530,6 +534,16 @@ def option_parts(command: Command, word: str) -> tuple[str, str, str]:
     if short is not None and word[2:] in short.choices:
         return word[:2], "=", word[2:]
     return word.partition("=")
+
+
+def _refuse_option_as_value(command: Command, option: Argument, flag: str, word: str) -> None:
+    """Raise UsageError if the `word` after `flag` is another option, as in `--into $UNSET --dry-run`."""
+    if word == "--" or command.option(option_parts(command, word)[0]):
+        meant = f"{flag} ./{word}" if option.reads_file else f"{flag}={word}"
+        raise UsageError(
+            f"{flag} needs a value, but {word} follows it. Is a shell variable unset? "
+            f"If {word} is the value, write {meant}"
+        )
 
 
 def _no_option(command: Command, flag: str, word: str) -> str:

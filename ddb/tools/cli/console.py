@@ -18,9 +18,11 @@ import json
 import logging
 import os
 import re
+import stat
 import sys
 from collections.abc import Iterable, Sequence
 from typing import IO, Any, Final, NamedTuple, TextIO
+lazy import unicodedata
 lazy from pathlib import Path
 
 import ddb.util.text
@@ -36,7 +38,11 @@ VALUE_BYTES_MAX: Final = 16 << 20  # no node stores more in one write (protocol/
 ANSWER_CHARACTERS_MAX: Final = 4096
 _LIKE_JSON: Final = re.compile(r'\s*([{["\d-]|true|false|null)')
 _FOR_PYTHON: Final = re.compile(r" In Python, pass `\S+` to `connect`[^.]*\.")  # the client's advice to programs
-CELL_MAX: Final = 60  # `show_table` shortens a cell to this many characters, since its tables are only for people
+CELL_MAX: Final = 60  # on a terminal, `show_table` shortens a cell to this many characters
+# Python calls these printable, but they show as nothing or as a blank. After an emoji, a variation selector does show.
+_INVISIBLE: Final = (
+    r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\uffa0]|(?<![^ -~])[\ufe00-\ufe0f\U000e0100-\U000e01ef]"
+)
 
 
 class UsageError(BadRequest):
@@ -180,7 +186,7 @@ def new_file(args: argparse.Namespace) -> Path:
     """The path that the FILE argument names, for a command that writes it. Raises UsageError if it is a directory, or
     if it exists and --force was not given."""
     if not os.path.basename(args.file):  # Path would drop a final slash, and so name a file
-        raise UsageError(f"FILE {'must not end with a slash' if args.file else 'is empty'}. Name the file to write.")
+        raise UsageError("FILE must not end with a slash. Name the file to write.")
     target = Path(args.file)
     if target.is_dir():
         raise UsageError(f"{target} is a directory; name a file.")
@@ -211,18 +217,29 @@ def show_rows(rows: Sequence[Sequence[str]]) -> None:
 
 
 def show_table(heading: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Print `rows` in aligned columns under `heading`. Cells of more than CELL_MAX characters are shortened."""
+    """Print `rows` in aligned columns under `heading`. On a terminal, long cells are shortened."""
     texts = [[safe_for(sys.stdout, str(cell)) for cell in row] for row in rows]
-    cells = [[text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…" for text in row] for row in texts]
-    say_verbatim("\n".join(Table(heading, wants_colour(sys.stdout)).lines(cells)))
+    if sys.stdout.isatty():
+        texts = [[text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…" for text in row] for row in texts]
+    say_verbatim("\n".join(Table(heading, wants_colour(sys.stdout)).lines(texts)))
+
+
+def is_for_person(args: argparse.Namespace) -> bool:
+    """Whether the output is a table on a terminal. Only that may leave out rows if the user has set no limit."""
+    return sys.stdout.isatty() and not args.json and args.output in (None, "table")
 
 
 def one_line(value: Any) -> str:
     """Format a value on one line. A string is shown as it is, and any other value as JSON. A string is quoted as JSON,
     too, if it has an unprintable character or could be mistaken for JSON, like "42"."""
-    if isinstance(value, str) and value.isprintable() and not reads_as_json(value):
+    if isinstance(value, str) and value.isprintable() and not reads_as_json(value) and not _hides_blanks(value):
         return value
     return printable_json(value)
+
+
+def _hides_blanks(text: str) -> bool:
+    """Whether `text` begins or ends with a blank that a person would not see. A program gets such text unquoted."""
+    return text != text.strip() and sys.stdout.isatty()
 
 
 def reads_as_json(value: Any) -> bool:
@@ -238,8 +255,12 @@ def reads_as_json(value: Any) -> bool:
 
 def one_key(key: str) -> str:
     """Format a key on one line, in the form that `keys` can read back. A key is quoted as a JSON string if it is empty,
-    has an unprintable character or begins with a double quote."""
-    return key if key and key.isprintable() and key[0] != '"' else printable_json(key)
+    has an unprintable character or begins with a double quote. On a terminal, so is a key that looks like
+    another one, such as "a " or an é that consists of two characters."""
+    may_deceive = not key.isascii() and sys.stdout.isatty()
+    if may_deceive and (re.search(_INVISIBLE, key) or not unicodedata.is_normalized("NFC", key)):
+        return json.dumps(key)
+    return key if key and key.isprintable() and key[0] != '"' and not _hides_blanks(key) else printable_json(key)
 
 
 def printable_json(value: Any) -> str:
@@ -281,14 +302,26 @@ def _all_of(stream: IO[bytes], name: str, is_parsed: bool) -> bytes:
     return content
 
 
+def _unless_missing(content: bytes, argument: str | File) -> bytes:
+    """Return `content`, which is the value in `argument`. Raises UsageError if a pipe or a device has given nothing,
+    because that is how a failed command looks. An empty regular file is a value."""
+    if content or isinstance(argument, str) or argument.path == os.devnull:
+        return content
+    if stat.S_ISREG(os.stat(sys.stdin.fileno() if argument == STDIN else argument.path).st_mode):
+        return content
+    raise UsageError(
+        f"{argument} is empty, so nothing was done. Did the command before the pipe fail? For an empty value, "
+        "pass '' instead of a file."
+    )
+
+
 def value(argument: str | File, kind: str) -> Any:
     """Return the value that `argument` stands for, in the form that a request carries. `kind` is the --type: text,
     json, bytes or base64. Raises UsageError if the input is too large or not of that type, and OSError if a file can't
     be read."""
-    if kind == "bytes":
-        return {"$b64": base64.b64encode(_content(argument)).decode()}
-    if kind == "base64":
-        return {"$b64": base64.b64encode(_from_base64(text_to_parse(argument))).decode()}
+    if kind in ("bytes", "base64"):
+        content = _content(argument) if kind == "bytes" else _from_base64(text_to_parse(argument))
+        return {"$b64": base64.b64encode(_unless_missing(content, argument)).decode()}
     return parse_json(text_to_parse(argument), "The value") if kind == "json" else text(argument)
 
 
@@ -342,6 +375,6 @@ def text(argument: str | File) -> str:
             raise UsageError("A key or value on the command line is not UTF-8. To store a binary value, use -t bytes.")
         return argument
     try:
-        return _content(argument).decode()
+        return _unless_missing(_content(argument), argument).decode()
     except UnicodeDecodeError:
         raise UsageError(f"{argument} is not UTF-8. To store other bytes, use -t bytes.") from None

@@ -18,7 +18,7 @@ from ddb.client.transport.servers import VARIABLE, is_local
 from ddb.config import host_names
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.security.credentials import new_token
-from ddb.tools.cli.arguments import Argument, command, non_empty
+from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import OK, UsageError, complain, say
 from ddb.util import text
 from ddb.util.ranges import seconds, whole
@@ -38,8 +38,8 @@ TOKEN: Final = re.compile(r"[!-~]{16,1000}")
 @command(
     Argument("--port N", f"the port to listen on; 0 picks a free one (default: {PORT})", whole(0, 65535), PORT),
     Argument("--token-file FILE", "require clients to send the token in FILE (created if missing)", Path),
-    Argument("--node NAME", "the node that sessions belong to (default: the host name)", non_empty),
-    Argument("--datacenter NAME", "the datacenter name to accept (default: dc1)", non_empty, "dc1"),
+    Argument("--node NAME", "the node that sessions belong to (default: the host name)"),
+    Argument("--datacenter NAME", "the datacenter name to accept (default: dc1)", default="dc1"),
     Argument("--session-ttl-min TIME", "the minimum session TTL (default: 10s)", seconds(1, 86400), 10.0),
     Argument("--allow-host NAME …", "also accept this name in Host and Origin headers", host_names),
     examples=("ddb consul", "ddb consul --credentials consul.ddb --token-file consul.token"),

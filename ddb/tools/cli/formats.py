@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from ddb import strict_json
 from ddb.client.values import from_wire
-from ddb.tools.cli.console import OK, one_line, printable_json, say, say_verbatim, show, write
+from ddb.tools.cli.console import OK, one_key, one_line, printable_json, say, say_verbatim, show, write
 from ddb.util.durations import duration
 from ddb.util.table import Table
 from ddb.util.terminal import escaped, wants_colour
@@ -79,6 +79,8 @@ class Sheet:
         value = row[column]
         if self._is_for_person and column in self._stored:
             return one_line(value)
+        if self._is_for_person and column in ("key", "name", "queue") and value:
+            return one_key(value)
         return value if isinstance(value, str) and value.isprintable() else printable_json(value)
 
     def _show_csv(self, rows: Sequence[Row]) -> None:

@@ -90,11 +90,12 @@ def test_a_format_that_a_command_lacks_is_refused(client: Client) -> None:
 
 
 def test_output_json_prints_one_line_per_page_but_the_json_flag_prints_one_document(client: Client) -> None:
-    client.batch([{"op": "put", "key": f"many/{n:04}", "value": n} for n in range(1001)])
+    client.batch([{"op": "put", "key": f"many/{n:04}", "value": n} for n in range(10_000)])
+    client.put("many/last", 1)
     pages = [json.loads(line) for line in printed(client, "scan", "many/", "-o", "json").splitlines()]
-    assert [(len(page["items"]), page["more"]) for page in pages] == [(1000, True), (1, False)]
-    assert len(json.loads(printed(client, "scan", "many/", "--json"))["items"]) == 1001
-    assert len(rows(client, "scan", "many/")) == 1001
+    assert [(len(page["items"]), page["more"]) for page in pages] == [(10_000, True), (1, False)]
+    assert len(json.loads(printed(client, "scan", "many/", "--json"))["items"]) == 10_001
+    assert len(rows(client, "scan", "many/")) == 10_001
 
 
 @pytest.mark.slow

@@ -503,8 +503,8 @@ def test_bad_usage_exits_2_with_a_one_line_error(client: Client, argv: list[str]
 
 
 def test_an_invalid_lock_name_prints_a_one_line_error_and_leaves_no_lease(client: Client) -> None:
-    assert ddb(client.servers[0], "lock", "", "--", "true").stderr == "ddb: The lock's name must not be empty.\n"
-    assert ddb(client.servers[0], "elect", "").stderr == "ddb: The election's name must not be empty.\n"
+    assert ddb(client.servers[0], "lock", "", "--", "true").stderr.startswith("ddb: LOCK is empty")
+    assert ddb(client.servers[0], "elect", "").stderr.startswith("ddb: ELECTION is empty")
     ran = ddb(client.servers[0], "shell", stdin=b'lock "a\0b" -- true\nlock a -- "a\0b"\n')
     assert ran.returncode == 2
     assert ran.stderr == 2 * "ddb: Neither the name nor COMMAND can contain a NUL character.\n"

@@ -184,7 +184,7 @@ def test_all_keys_are_deleted_only_if_the_user_says_all(server: FakeServer, run_
     server.answer = lambda request: {"ok": True, "deleted": 2, "more": False, "rev": 7}
     for arguments in ("--prefix=", "--all k", "--all --prefix a", "--all --if-rev 7", "--all --prefix=", ""):
         ran = run_here("del", *arguments.split())
-        assert ran.code == 2 and "--all" in ran.err, arguments
+        assert ran.code == 2 and ("--all" in ran.err or "--prefix is empty" in ran.err), arguments
     assert not server.requests
     assert run_here("del", "--all").out == "2 keys deleted\n"
     assert [(r["op"], r["prefix"]) for r in server.requests] == [("delete_range", "")]
@@ -465,7 +465,7 @@ def test_scan_takes_no_more_than_its_limit(server: FakeServer, run_here: Run) ->
     server.answer = lambda request: {"ok": True, "items": [item("a", 1)], "more": True, "rev": 9}
     assert run_here("scan", "a", "--limit", "2", "--keys-only", "--reverse").out == "a\na\n"
     assert [r["limit"] for r in server.requests] == [2, 1]
-    assert server.requests[1] == {**server.requests[0], "limit": 1, "end": "a", "timeout": mock.ANY}
+    assert server.requests[1] == {**server.requests[0], "limit": 1, "end": "a", "rev": 9, "timeout": mock.ANY}
 
 
 def test_del_accepts_every_key_as_printed_by_scan(server: FakeServer, run_here: Run) -> None:
@@ -775,6 +775,9 @@ def test_the_overview_has_every_command_and_fits_a_terminal(run_here: Run) -> No
     assert run_here() == Ran(2, "", shown)
 
 
+IS_EMPTY = "is empty, so nothing was done. Is a shell variable unset? If you don't need it, leave it out."
+
+
 @pytest.mark.parametrize(
     ("argv", "said"),
     [
@@ -815,8 +818,8 @@ def test_the_overview_has_every_command_and_fits_a_terminal(run_here: Run) -> No
         (["put", "k", "v", "-t", "jsn"], "--type: 'jsn' is not one of text, json, bytes, base64."),
         (["scan", "--limit"], "--limit needs a value: --limit N"),
         (["del", "--all=false"], "--all takes no value. Leave out =false."),
-        (["del", "--all", "--server", ""], "--server: the value is empty."),
-        (["transfer", ""], "NAME: the value is empty."),
+        (["del", "--all", "--server", ""], f"--server {IS_EMPTY}"),
+        (["transfer", ""], f"NAME {IS_EMPTY}"),
         (["lock", "--", "ls"], "LOCK is missing. Try: ddb lock --help"),
         (
             ["put", "k", "{nonsense}", "-t", "json"],

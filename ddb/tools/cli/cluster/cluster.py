@@ -20,7 +20,7 @@ from ddb.protocol.phrases import NO_SERVER
 from ddb.tools.admin import cluster_status
 from ddb.tools.admin.cluster_status import View
 from ddb.tools.cli import calls
-from ddb.tools.cli.arguments import Argument, command, non_empty, positive
+from ddb.tools.cli.arguments import Argument, command, positive
 from ddb.tools.cli.console import (
     ERROR,
     OK,
@@ -28,6 +28,7 @@ from ddb.tools.cli.console import (
     UsageError,
     agrees,
     complain,
+    is_for_person,
     say,
     say_json,
     say_verbatim,
@@ -40,6 +41,7 @@ lazy from ddb.local.child import Child
 lazy from ddb.tools.local import local_cluster
 lazy from ddb.tools.local.up import description, run, welcome
 
+LOG_PAGE: Final = 10_000  # the most entries that a node sends
 CONNECTING_S: Final = 2.0  # enough for a member to give up one attempt to connect, and to succeed with the next
 _TABLES: Final = ("table", "json", "csv")
 _NAME: Final = Argument("NAME", "the member's name or id")
@@ -175,7 +177,7 @@ def ping(client: Client, args: argparse.Namespace) -> int:
 
 
 @command(
-    Argument("[NAME]", "the voter to hand over to (default: the most up-to-date one)", non_empty),
+    Argument("[NAME]", "the voter to hand over to (default: the most up-to-date one)"),
     examples=("ddb transfer", "ddb transfer n2"),
     formats=ALL_FORMATS,
 )
@@ -247,7 +249,7 @@ def snapshot(client: Client, args: argparse.Namespace) -> int:
 
 @command(
     Argument("--from N", "start at index N (default: show the latest entries)", positive),
-    Argument("--limit N", "show at most N entries (default: 100)", positive, 100),
+    Argument("--limit N", "show at most N entries (default: 100; with --from, programs get all)", positive),
     examples=("ddb log --from 10 --limit 5",),
     formats=ALL_FORMATS,
 )
@@ -256,7 +258,8 @@ def log(client: Client, args: argparse.Namespace) -> int:
 
     Each line shows an entry's index, term and contents.
     """
-    reply = _log_pages(client, args.from_, args.limit)
+    is_short = args.from_ is None or is_for_person(args)
+    reply = _log_pages(client, args.from_, args.limit or (100 if is_short else sys.maxsize))
     if args.json:
         say_json(reply)
     elif sheet := sheet_for(args, ("index", "term", "at", "entry"), "entry"):
@@ -270,12 +273,12 @@ def log(client: Client, args: argparse.Namespace) -> int:
 def _log_pages(client: Client, first: int | None, limit: int) -> dict[str, Any]:
     """Fetch up to `limit` log entries, from the index `first` on, and return them as one reply. A node sends fewer
     entries if they are large, so this may take several requests."""
-    start = {} if first is None else {"from": first}
-    reply = client.call({"op": "log", "limit": limit, **start})
+    start = {"limit": limit} if first is None else {"from": first, "limit": min(limit, LOG_PAGE)}
+    reply = client.call({"op": "log", **start})
     entries = reply["entries"]
     while entries and len(entries) < limit and entries[-1]["index"] < reply["last"]:
         after = entries[-1]["index"]
-        page = client.call({"op": "log", "from": after + 1, "limit": limit - len(entries)})
+        page = client.call({"op": "log", "from": after + 1, "limit": min(limit - len(entries), LOG_PAGE)})
         following = [entry for entry in page["entries"] if entry["index"] > after]
         if not following:
             break

@@ -81,8 +81,6 @@ def export(client: Client, args: argparse.Namespace) -> int:
     Only you can read the file. It is named FILE.part until it is complete. If interrupted, run the same command again
     to resume.
     """
-    if args.prefix == "":
-        raise UsageError("The prefix is empty, so this would export all keys. If you want that, omit --prefix.")
     if args.file.endswith(("/", ":")):
         raise UsageError(
             f"{args.file} looks like a prefix or a directory, but FILE must name the file to write. To export the keys "

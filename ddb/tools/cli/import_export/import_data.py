@@ -133,8 +133,6 @@ def _check_prefix(args: argparse.Namespace) -> None:
         return
     if args.all:
         raise UsageError("Specify --prefix PREFIX or --all, not both.")
-    if not args.prefix:
-        raise UsageError("The prefix is empty, so this would import all keys. If you want that, use --all.")
     if part := re.match(f"({ROOT}object/[^/]+/).", args.prefix):
         raise UsageError(f"A replicated object can only be imported as a whole. Use the prefix {part[1]!r}.")
 

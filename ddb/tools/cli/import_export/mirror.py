@@ -88,9 +88,11 @@ class Position:
 
 @command(
     Argument("TARGET", "nodes of the target cluster as HOST:PORT, comma-separated"),
-    PREFIX,
-    Argument("--target-credentials FILE", "credentials for the target, if it is secured", default=""),
-    Argument("--into TEXT", "prepend TEXT to every copied key", utf8),
+    Argument("[PREFIX]", PREFIX.help, utf8),
+    Argument(
+        "--target-credentials FILE", "credentials for the target, if it is secured", default="", may_be_empty=True
+    ),
+    Argument("--into TEXT", "prepend TEXT to every copied key", utf8, ""),
     Argument("--once", "exit once the copy is up to date, instead of following changes"),
     Argument("--restart", "copy everything again, even from a new source cluster"),
     Argument("--force", "start even if that replaces or deletes existing keys in the target"),
@@ -114,10 +116,6 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
     If the source is replaced by another cluster, such as an empty or a restored one, the mirror stops and leaves the
     copy as it is. To follow the new source, run it once with --restart --force.
     """
-    if args.prefix == "":
-        raise UsageError("The prefix is empty, so this would mirror all keys. If you want that, omit PREFIX.")
-    if args.into == "":
-        raise UsageError("--into is empty, so the copies would keep their names. If you want that, omit --into.")
     with (
         connect(
             args.target,
@@ -135,7 +133,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
                 progress.clear()
                 complain(sentence)
 
-        work = Mirror(client, target, args.prefix or "", args.into or "", say, progress.show)
+        work = Mirror(client, target, args.prefix or "", args.into, say, progress.show)
         if not args.restart:
             work.expect_own_copy()
         if not args.force and (count := work.keys_in_the_way()):

@@ -28,6 +28,7 @@ from ddb.client.results import Event
 from ddb.client.values import to_wire
 from ddb.errors import Compacted, DdbError
 from ddb.tools.cli import calls, wrapping
+from ddb.tools.cli.advice import command_line, option
 from ddb.tools.cli.arguments import PREFIX, Argument, command, positive, revision, utf8
 from ddb.tools.cli.console import (
     CELL_MAX,
@@ -35,6 +36,7 @@ from ddb.tools.cli.console import (
     OK,
     UsageError,
     complain,
+    is_for_person,
     one_key,
     one_line,
     printable_json,
@@ -47,6 +49,7 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.formats import ALL_FORMATS, as_variables, sheet_for
 
 PAGE_CHANGES: Final = 1000
+SHOWN_CHANGES: Final = 100  # a terminal shows this many without --limit
 NO_VALUE: Final = "(a value with a TTL or a lease, which is not kept)"
 
 
@@ -149,10 +152,10 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
 
 @command(
     Argument("[KEY]", "only this key (default: all keys)", utf8),
-    Argument("--prefix PREFIX", "only keys with this prefix", utf8),
+    Argument("--prefix PREFIX", "only keys with this prefix", utf8, may_be_empty=True),
     Argument("--from R", "start at revision R (default: the oldest available)", revision),
     Argument("--to R", "stop after revision R (default: the latest)", revision),
-    Argument("--limit N", "stop after about N changes (default: 100)", positive),
+    Argument("--limit N", f"stop after N changes (default: all, or {SHOWN_CHANGES} in a terminal)", positive),
     Argument("--reverse", "show the newest change first"),
     Argument("--versions", "include each key's older versions"),
     Argument("--diff", "show the lines that each change added and removed"),
@@ -166,6 +169,8 @@ def history(client: Client, args: argparse.Namespace) -> int:
     versions of each key for 30 days. `ddb history KEY` includes them, and `ddb revert` restores one. Without KEY, or
     with --from, --json or a format for programs, add --versions to see them.
 
+    In formats for programs, --limit splits a revision only with --versions. So --from can continue the list.
+
     In a secured cluster, the default and JSON output include who made each change.
     """
     if args.key is not None and args.prefix is not None:
@@ -175,13 +180,17 @@ def history(client: Client, args: argparse.Namespace) -> int:
     sheet = None if args.output == "table" else sheet_for(args, columns, "value")
     if args.diff and (args.json or sheet):
         raise UsageError("--diff can't be combined with --json or --output.")
+    _refuse_folder(client, args)
+    limit = args.limit or (SHOWN_CHANGES if is_for_person(args) else sys.maxsize)
     # Scripts may rely on a list without gaps, so they get versions only if they ask.
     has_versions = args.versions or (args.key is not None and args.from_ is None and not (args.json or sheet))
     if has_versions:
         fields |= {"versions": True, "previous": True, "gaps": None if args.json or sheet else True}
-        pages = _with_versions(client, args, given(**fields))
+        pages = _with_versions(client, args, given(**fields), limit)
     else:
-        pages = history_pages(client, given(**fields, previous=args.diff or None), args.limit or 100)
+        pages = history_pages(client, given(**fields, previous=args.diff or None), limit)
+    if has_versions or not (args.json or sheet):
+        pages = _cut(pages, limit)
     if args.json:
         say_pages(args, pages, "changes")
         return OK
@@ -195,8 +204,8 @@ def history(client: Client, args: argparse.Namespace) -> int:
     if changes:
         last = changes[-1]["rev"] if args.reverse and page["more"] else args.from_ or 0
         changes = sorted(changes + _replaced(changes, range(last, oldest)), key=itemgetter("rev"), reverse=args.reverse)
-        (_show_diffs if args.diff else _show_changes)(changes)
-        if page["more"] and args.limit is None:
+        (_show_diffs if args.diff else _show_changes)(changes[:limit])
+        if (page["more"] or len(changes) > limit) and args.limit is None:
             complain("More changes are available. Increase --limit, or use --reverse to see the newest first.")
     elif not sheet:
         complain(f"No matching changes since revision {oldest}, the oldest one kept.")
@@ -208,15 +217,33 @@ def history(client: Client, args: argparse.Namespace) -> int:
     elif sheet or any(change["rev"] < oldest for change in changes):
         complain(f"Before revision {oldest}, only some versions of each key are kept, so changes may be missing.")
     elif not changes:
-        folder = " For the keys in a folder, use --prefix." if (args.key or "").endswith("/") else ""
-        complain(f"There are no older versions either.{folder}")
+        complain("There are no older versions either.")
     return OK
 
 
-def _with_versions(client: Client, args: argparse.Namespace, fields: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def _refuse_folder(client: Client, args: argparse.Namespace) -> None:
+    """Raise UsageError if KEY ends in a slash, and there is no trace of such a key."""
+    if not (args.key or "").endswith("/") or client.call({"op": "get", "key": args.key})["found"]:
+        return
+    if not client.call({"op": "history", "key": args.key, "versions": True, "limit": 1})["changes"]:
+        meant = command_line(args, "history", [], option("--prefix", args.key))
+        raise UsageError(f"There is no key {args.key!r}. For the keys in that folder, run `{meant}`.")
+
+
+def _cut(pages: Iterator[dict[str, Any]], limit: int) -> Iterator[dict[str, Any]]:
+    """The `pages` with at most `limit` changes. A node sends all changes of a revision, which may be thousands."""
+    for page in pages:
+        changes = page["changes"]
+        yield page if len(changes) <= limit else {**page, "changes": changes[:limit], "more": True}
+        limit -= len(changes)
+
+
+def _with_versions(
+    client: Client, args: argparse.Namespace, fields: dict[str, Any], limit: int
+) -> Iterator[dict[str, Any]]:
     """The pages of a `history` request with versions. If a node has none and may have lost some, try the others."""
     answers = []
-    for pages in calls.from_each_member(client, args, lambda one: list(history_pages(one, fields, args.limit or 100))):
+    for pages in calls.from_each_member(client, args, lambda one: list(history_pages(one, fields, limit))):
         last = pages[-1]
         has_versions = any(change["rev"] < page["oldest"] for page in pages for change in page["changes"])
         if has_versions or last["more"] or not last.get("gaps", last["oldest"] > 1):
@@ -243,7 +270,7 @@ def _show_changes(changes: Sequence[dict[str, Any]]) -> None:
     show_table(heading, [row[: len(heading)] for row in rows])
     if any("at" not in change for change in changes):
         complain("(not kept) means that ddb still has the value, but no longer knows when it was written.")
-    if any(len(row[heading.index("VALUE")]) > CELL_MAX for row in rows):
+    if sys.stdout.isatty() and any(len(row[heading.index("VALUE")]) > CELL_MAX for row in rows):
         complain("Long values are cut. To see one, run `ddb get KEY --rev REVISION`. To compare them, add --diff.")
 
 

@@ -13,7 +13,7 @@ from ddb.client.requests import given
 from ddb.client.values import from_wire
 from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.protocol.phrases import NOT_AN_INTEGER
-from ddb.tools.cli import calls, console
+from ddb.tools.cli import console
 from ddb.tools.cli.arguments import (
     END,
     PREFIX,
@@ -53,11 +53,10 @@ from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 lazy from ddb.protocol import hints
 lazy from ddb.tools.cli.advice import command_line, option
-lazy from ddb.tools.cli.keys import past, txn_fields, undo
+lazy from ddb.tools.cli.keys import listing, past, txn_fields, undo
 lazy from ddb.tools.cli.progress import Progress
 
 _RECIPES: Final = "ddb/"  # as in protocol/recipe_lines.py, whose import would slow the start of these commands
-PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
 _KEYS: Final = "a key, or - to read keys from standard input"
 _KEY_OPTION: Final = Argument("--key KEY", "the key, even if it starts with @ or -", utf8, replaces="KEY")
 _KEYS_OPTIONS: Final = (
@@ -275,8 +274,6 @@ def del_(client: Sender, args: argparse.Namespace) -> int:
     is_range = args.all or args.prefix is not None
     if is_range == bool(args.key) or (args.all and args.prefix is not None) or (is_range and conditions):
         raise UsageError("Specify exactly one of KEY, --prefix or --all. Conditions apply only to KEY.")
-    if args.prefix == "":
-        raise UsageError("The prefix is empty, so this would delete all keys. To do that, use --all.")
     if is_range:
         return _delete_prefix(client, args)
     sheet = sheet_for(args, ("key", "rev", "deleted"), "rev")
@@ -342,6 +339,9 @@ def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
 def scan(client: Sender, args: argparse.Namespace) -> int:
     """List keys and values, sorted by key.
 
+    The list shows one revision. If too much is written before all keys are read, the command fails; `ddb export -` can
+    handle more. If the output is read slowly, as by `less`, the rest waits in a temporary file.
+
     Text is printed as is, and other values as JSON. Keys and text containing control characters are quoted, as is text
     that looks like JSON.
 
@@ -380,9 +380,7 @@ def _pattern_hint(name: str, key: str) -> str:
 def _pages(client: Sender, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Yield the pages of the scan that `args` describes, until the range ends or --limit is reached."""
     request = {"op": "scan", **key_range(args), **_reading(args), "reverse": args.reverse, "keys_only": args.keys_only}
-    if args.limit is None:
-        return calls.pages(client.call, request)
-    return calls.pages(client.call, {**request, "limit": PAGE_ITEMS}, args.limit)
+    return listing.pages(client, request, args.limit)
 
 
 def _reading(args: argparse.Namespace) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from ddb.protocol.queue_keys import WITH_VALUE, parse
 from ddb.protocol.recipe_lines import ROOT
 from ddb.state.history import key_range
 from ddb.tools.admin.cluster_status import View, ask_all_of
-from ddb.tools.cli.arguments import TIMEOUT_S, Argument, command, non_empty, utf8
+from ddb.tools.cli.arguments import TIMEOUT_S, Argument, command, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, say, show
 
@@ -32,7 +32,7 @@ Reply = dict[str, Any]
 
 @command(
     Argument("[KEY]", "the key", utf8),
-    Argument("--prefix PREFIX", "purge all keys with this prefix instead", lambda text: non_empty(utf8(text))),
+    Argument("--prefix PREFIX", "purge all keys with this prefix instead", utf8),
     YES,
     examples=("ddb purge config/password", "ddb purge --prefix tenant/9/"),
     timeout_s=120.0,

@@ -70,16 +70,13 @@ def _revert_key(client: Client, args: argparse.Namespace) -> int:
         raise NotFound(f"Revision {args.to} didn't change {key!r}, or is no longer kept. {listing}")
     if not isinstance(old, dict) or "ttl" in old or "leased" in old:
         raise UsageError("That value had a TTL or a lease, so it would have ended. To write it again, use `ddb put`.")
-    put = {"op": "put", "key": key, "value": old["value"]}
-    reply = client.call_once(put)
+    reply = client.call_once({"op": "put", "key": key, "value": old["value"]})
     plain = f"restored the value from revision {args.to} as revision {reply['rev']}"
     return show_row(args, reply, plain, "rev", key=key, rev=reply["rev"], version=reply["version"])
 
 
 def _revert_folder(client: Client, args: argparse.Namespace) -> int:
     prefix, rev = args.prefix, args.to
-    if not prefix:
-        raise UsageError("The prefix is empty, so this would revert all keys. Name a folder, such as config/.")
     if rev is None:
         listing = command_line(args, "history", [], [f"--prefix={prefix}", "--versions"])
         raise UsageError(f"Specify the last good revision with --to. `{listing}` lists the changes.")

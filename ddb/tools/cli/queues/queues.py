@@ -60,7 +60,11 @@ _ACTIONS: Final = (
 
         With NUMBER, show that item in full, including its last traceback.
         """,
-        (Argument("--limit N", f"show at most N items per state (default: {SHOWN_ITEMS})", positive),),
+        (
+            Argument(
+                "--limit N", f"show at most N items per state (default: all, or {SHOWN_ITEMS} in a terminal)", positive
+            ),
+        ),
         exit_codes="3 if the queue or item does not exist",
     ),
     Action("put", "QUEUE VALUE", "Add an item.", _PUT_OPTIONS),
@@ -176,8 +180,9 @@ def _show(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     summary = _summary(client, queue)
     if args.argument:
         return _show_one(client, queue, args)
-    items = queue_summary.first_items(client, queue.prefix, args.limit or SHOWN_ITEMS, bool(args.json or args.output))
-    more = max(summary.counts.values()) > (args.limit or SHOWN_ITEMS)
+    limit = args.limit or (SHOWN_ITEMS if console.is_for_person(args) else sys.maxsize)
+    items = queue_summary.first_items(client, queue.prefix, limit, bool(args.json or args.output))
+    more = max(summary.counts.values()) > limit
     if args.json:
         say_json({"ok": True, **summary.as_json(), "items": items, "more": more})
         return OK

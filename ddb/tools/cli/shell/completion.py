@@ -33,7 +33,6 @@ from ddb.tools.cli.arguments import (
     command,
     default_server,
     find,
-    non_empty,
     servers_in,
     split,
     with_ports,
@@ -75,8 +74,8 @@ compdef _ddb ddb""",
 
 @command(
     Argument("bash|zsh|keys", "your shell, or `keys` to list key completions"),
-    Argument("[LINE]", "the partial command line or key to complete"),
-    Argument("--server HOST:PORT", f"the nodes to query (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty),
+    Argument("[LINE]", "the partial command line or key to complete", may_be_empty=True),
+    Argument("--server HOST:PORT", f"the nodes to query (default: $DDB_SERVER or {DEFAULT_SERVER})"),
     NO_DISCOVER,  # has no effect here, but is accepted because a shell alias for ddb may include it
     CREDENTIALS,
     Argument(

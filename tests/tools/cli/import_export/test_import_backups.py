@@ -79,7 +79,7 @@ def test_importing_a_whole_backup_requires_an_explicit_option(client: Client, ru
     file = back_up(client, run, {"a": 1, "b": 2})
     for options in ([], ["--prefix", ""], ["--into", ""], ["--all", "--prefix", "a"]):
         code, _, err = run("import", file, *options)
-        assert code == 2 and "--all" in err, options
+        assert code == 2 and ("is empty" if "" in options else "--all") in err, options
     assert "as a whole" in run("import", file, "--prefix", "ddb/object/x/info/")[2]
     code, _, err = run("import", file, "--prefix", "c")
     assert code == 3 and "b.db has no key to import that begins with 'c'." in err

@@ -45,7 +45,7 @@ def test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request(db
     assert "(not kept) means that ddb still has the value" in note
     assert "(not kept)" not in "".join(run("history", "edited", "--reverse", "--limit", 2)[1:])
     assert run("history", "--prefix", "edit", "--versions")[1] == listed
-    assert "use --prefix" in run("history", "edit/")[2]
+    assert "history --prefix edit/" in run("history", "edit/")[2]
     assert "add --versions" in run("history", "--prefix", "edit")[2]
     assert "compacted" in run("history", "edited", "--from", revs[5])[2]
     assert json.loads(run("history", "edited", "--json")[1])["changes"] == []
@@ -87,7 +87,7 @@ def test_a_mistaken_revert_changes_nothing(db, run):
         ([other], 2, "use `ddb undo`"),
         (["mine", "--to", other, "--dry-run"], 2, "requires --prefix"),
         (["mine", "--prefix", "mi", "--to", other], 2, "either KEY or --prefix"),
-        (["--prefix", "", "--to", other, "--yes"], 2, "would revert all keys"),
+        (["--prefix", "", "--to", other, "--yes"], 2, "--prefix is empty"),
         (["--prefix", "mi", "--yes"], 2, "last good revision"),
         (["--prefix", "mi", "--to", 10**15, "--yes"], 2, "There is no revision"),
         (["--prefix", "mi", "--to", other], 2, "add --yes"),
@@ -120,12 +120,14 @@ def test_a_value_that_its_own_batch_replaced_never_comes_back(db, run, first):
     assert run("revert", "twice", "--to", permanent)[0] == 0 and db.get("twice").value == "seen"
 
 
-def test_history_says_how_to_see_long_values_and_shows_the_changed_lines(db, run):
+def test_history_says_how_to_see_long_values_and_shows_the_changed_lines(db, run, monkeypatch):
     text = "".join(f"setting {number} = 'on'\n" for number in range(20))
     rev = db.put("file", text).rev
     for value in (text.replace("12 = 'on'", "12 = \x1b[2J"), {"a": 1, "b": 10**30}, {"a": "1", "b": 10**30}):
         db.put("file", value)
-    assert "ddb get KEY --rev" in run("history", "file")[2] and "are cut" not in run("history", "mine")[2]
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.stdout.isatty", lambda: True)
+        assert "ddb get KEY --rev" in run("history", "file")[2] and "are cut" not in run("history", "mine")[2]
     assert run("get", "file", "--rev", rev, "-o", "raw")[1] == text
     _, edit, _, retyped = run("history", "file", "--diff")[1].split("\nrevision ")
     assert re.findall("(?m)^[-+].*", edit) == ["-setting 12 = 'on'", '+"setting 12 = \\u001b[2J"']

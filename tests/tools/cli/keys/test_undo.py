@@ -302,7 +302,7 @@ def test_invalid_or_no_op_revisions_print_an_error(client: Client, run: Run) -> 
         ([rev, "--prefix", "x"], 3, f"Revision {rev} changed no key that begins with 'x'."),
         ([f"{rev}-{10**15}"], 2, f"There is no revision {10**15} yet; the latest is "),
         ([rev, idle], 2, "a range like 12-40"),
-        *(([text], 2, "a range like 12-40") for text in ("", "0", "9-3", "3..9", "3-", "-3", "3,", "city", "9" * 5000)),
+        *(([text], 2, "a range like 12-40") for text in ("0", "9-3", "3..9", "3-", "-3", "3,", "city", "9" * 5000)),
     ):
         ran = run("undo", *words, "--yes")
         assert ran[:2] == (code, "") and sentence in ran[2], words
@@ -478,7 +478,7 @@ def test_completed_items_stay_completed_with_their_results(
             queue.put(4)
         put_all(client, {"app/other": "bad", "app/result/1": "bad"})
 
-    code, _, err = run("undo", span(client, work), "--yes", f"--prefix={prefix}")
+    code, _, err = run("undo", span(client, work), "--yes", *["--prefix", prefix] * bool(prefix))
     assert code == 0 and "(a worker has completed a queue's item with it): 'app/input', 'app/result/0'" in err
     assert rows(client, "app/") == {"app/setting": "good", "app/result/0": "done", "app/result/1": "done"}
     assert list(rows(client, f"{queue.prefix}item/").values()) == [3] + [4] * has_put

@@ -23,8 +23,8 @@ def run(client, capsys, tmp_path, monkeypatch):
         (["export", "out", "--prefix", ""], "is empty"),
         (["backup", "tenants/"], "slash"),
         (["backup", ""], "is empty"),
-        (["mirror", "TARGET", "", "--into", "b/", "--once"], "omit PREFIX"),
-        (["mirror", "TARGET", "tenants/", "--into", "", "--once"], "omit --into"),
+        (["mirror", "TARGET", "", "--into", "b/", "--once"], "is empty"),
+        (["mirror", "TARGET", "tenants/", "--into", "", "--once"], "is empty"),
     ],
 )
 def test_it_is_refused_before_anything_is_written(client, run, capsys, words, advice):
