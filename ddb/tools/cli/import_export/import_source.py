@@ -153,7 +153,10 @@ class Source:
             if not line:
                 continue
             try:
-                record = export_data.decoded(line)
+                if self._document is None:
+                    record = export_data.decoded(line)
+                else:
+                    record = dict(self._document.entries[self.place.lines - 1].record)
                 # An export from a newer version may have unknown metadata lines, which are skipped.
                 is_unknown_metadata = (
                     self._export.is_open and record.get(MARK, "export") != "export" and "key" not in record
@@ -239,14 +242,14 @@ class Source:
     def _line_of(self, entry: Entry) -> bytes:
         """Encode `entry` as a line of an export. Raises UsageError if a node would refuse it."""
         try:
-            line = strict_json.encode(entry.record) + b"\n"
+            line = strict_json.encode(entry.record)
             export_data.read(line, self.into)
-            if len(line) > ENTRY_BYTES_MAX:
+            if len(line) >= ENTRY_BYTES_MAX:
                 raise TooLarge(f"The value is larger than {ENTRY_BYTES_MAX >> 20} MiB.")
         except (BadRequest, TooLarge) as error:
             message = error.message.replace("The line", "The entry")
             raise self._error(f"The key {shown(entry.record.get('key'))}: {message}", entry.line) from None
-        return line
+        return line + b"\n"
 
     def _error(self, message: str, line: int = 0) -> UsageError:
         return UsageError(f"{self.name}:{line}: {message}" if line else f"{self.name}: {message}")

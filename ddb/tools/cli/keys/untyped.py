@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ BOOLEANS: Final = ("true", "false")  # in any case, because Python writes False 
 TEXT: Final = "text"
 BYTES: Final = "bytes"
 KEYS_PER_READ: Final = 5000
+ROWS_PER_GET: Final = 12  # a get takes about as long as scanning this many rows
 _KINDS: Final = {
     str: TEXT,
     bytes: BYTES,
@@ -148,17 +150,20 @@ def read_all(client: Client, texts: Mapping[str, str]) -> dict[str, Any]:
 def _stored(client: Client, keys: list[str]) -> Iterator[tuple[str, Any]]:
     """Yield those of the sorted `keys` that exist, each with its value.
 
-    A scan is far faster than a get for each key, but other keys may lie in between. So each part of the keys gets one
-    scan of limited length, and a get for each key that this has not reached.
+    A scan is far faster than a get for each key, unless too many other keys lie in between.
     """
     for first in range(0, len(keys), KEYS_PER_READ):
         wanted = keys[first : first + KEYS_PER_READ]
-        scan = {"op": "scan", "start": wanted[0], "end": wanted[-1] + "\0", "limit": 2 * len(wanted), "columns": True}
+        scan = {"op": "scan", "end": wanted[-1] + "\0", "limit": 2 * len(wanted), "columns": True}
         with contextlib.suppress(Forbidden):  # the range may have keys that the user can't read
-            page = client.call(scan)
-            found = dict(zip(page["keys"], page["values"], strict=True))
-            yield from ((key, found[key]) for key in wanted if key in found)
-            wanted = [key for key in wanted if page["more"] and key > page["keys"][-1]]
+            while wanted:
+                page = client.call({**scan, "start": wanted[0]})
+                found = dict(zip(page["keys"], page["values"], strict=True))
+                reached = bisect_right(wanted, page["keys"][-1]) if page["more"] else len(wanted)
+                yield from ((key, found[key]) for key in wanted[:reached] if key in found)
+                del wanted[:reached]
+                if reached * ROWS_PER_GET < len(found):
+                    break
         for key, reply in zip(wanted, client._call_many([{"op": "get", "key": key} for key in wanted], None)):
             if isinstance(reply, DdbError):
                 raise reply
