@@ -210,7 +210,7 @@ async def queue_promote(db):
 
 RECORDED_IN_BULK = {
     new_keys: {"calls in nodes": 22_600, "SQL statements": 51.5},
-    new_keys_with_ttl: {"calls in nodes": 30_400, "SQL statements": 47},
+    new_keys_with_ttl: {"calls in nodes": 30_400, "SQL statements": 44.5},
     overwrites: {"calls in nodes": 27_500, "SQL statements": 53.5},
     overwrites_with_ttl: {"calls in nodes": 36_500, "SQL statements": 48.5},
     deletes: {"calls in nodes": 36_600, "SQL statements": 1044},

@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import sqlite3
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
@@ -45,6 +46,9 @@ ENDS_AFTER: Final = "SELECT ends, key FROM kv WHERE (ends, key) > (?, ?) AND end
 # twice as long.
 READER_CACHE_KIB: Final = 8 << 10
 LISTED_KEYS_MAX: Final = 1024  # a scan fetches at most this many keys at a time
+GAPS_KEPT: Final = 16
+
+type Gap = tuple[str | None, str | None]  # two keys with none between them; None stands for an end of the file
 
 
 def prepare(disk: Disk, path: Path) -> None:
@@ -78,6 +82,8 @@ class SnapshotFile:
         self.is_scrubbing = False  # see Store.is_scrubbing
         self.has_damaged_versions = False  # if so, nothing writes to their table, and a checkpoint replaces the file
         self._reader: sqlite3.Connection | None = None
+        self._gaps: deque[Gap] = deque(maxlen=GAPS_KEPT)  # checked in the checkpoint `_gaps_of`, the newest first
+        self._gaps_of = self.meta
 
     # --- opening and closing ------------------------------------------------------------------------------------
 
@@ -184,21 +190,28 @@ class SnapshotFile:
         Say a flipped bit has turned "k5" into "k7". The search for "k5" then fails, and so may that for "k6", which the
         false "k7" sends the wrong way. But a search that a damaged key has misled always ends right beside that key.
         """
-        sql = NEIGHBOURS.format(*[ends_column(self.meta.format)] * 2)
-        low: str | None = ""
-        high: str | None = ""
+        if self._gaps_of is not self.meta:
+            self._gaps.clear()
+            self._gaps_of = self.meta
         with errors(self.path), self._transaction() as connection:
             for key in keys:
-                if (low is None or low < key) and (high is None or key < high):
-                    continue  # it has the same neighbours as the previous key
-                low = high = None
-                for fields in connection.execute(sql, (key,)).fetchall():
-                    # A checkpoint may just have written the row in a newer format than `meta` knows.
-                    if not sqlite_snapshot.is_intact(fields[0], fields[1:]) and (
-                        sqlite_snapshot.read_meta(connection, self.path).format == self.meta.format
-                    ):
-                        raise sqlite_snapshot.damaged_row(self.path, fields[0])
-                    low, high = (fields[0], high) if fields[0] < key else (low, fields[0])
+                for low, high in self._gaps:
+                    if (low is None or low < key) and (high is None or key < high):
+                        break  # its neighbours were checked recently, and may be large
+                else:
+                    self._gaps.appendleft(self._gap_around(connection, key))
+
+    def _gap_around(self, connection: sqlite3.Connection, key: str) -> Gap:
+        """The keys before and after `key`. Raises CorruptStore if one of their rows is damaged."""
+        low = high = None
+        for fields in connection.execute(NEIGHBOURS.format(*[ends_column(self.meta.format)] * 2), (key,)).fetchall():
+            # A checkpoint may just have written the row in a newer format than `meta` knows.
+            if not sqlite_snapshot.is_intact(fields[0], fields[1:]) and (
+                sqlite_snapshot.read_meta(connection, self.path).format == self.meta.format
+            ):
+                raise sqlite_snapshot.damaged_row(self.path, fields[0])
+            low, high = (fields[0], high) if fields[0] < key else (low, fields[0])
+        return low, high
 
     def rows_of(self, keys: Sequence[str], bytes_max: int, blind: Collection[str] = ()) -> Rows:
         """The rows of `keys`, with None for those that don't exist. Once the values exceed `bytes_max`, it stops, and

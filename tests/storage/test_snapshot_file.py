@@ -246,6 +246,17 @@ def test_a_neighbour_that_a_running_checkpoint_wrote_in_a_newer_format_is_not_da
     assert store.header("b") is None
 
 
+def test_missing_keys_with_the_same_neighbours_check_them_once_for_each_checkpoint(store, monkeypatch):
+    checked = []
+    monkeypatch.setattr(sqlite_snapshot, "is_intact", lambda key, fields: checked.append(key) or True)
+    for rev, key in enumerate("mx", 1):
+        put(store, key, b"1", rev)
+        checkpoint(store, rev)
+        checked.clear()
+        assert not any(store.row(f"{folder}/{rev}/{number}") for number in range(50) for folder in "ap")
+    assert checked == ["m", "m", "x"]
+
+
 def test_only_keys_that_a_read_or_a_condition_may_need_have_their_neighbours_checked():
     commands = [
         ["put", "plain", 1],
