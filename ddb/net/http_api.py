@@ -357,6 +357,10 @@ def delete_range(request: Request) -> NativeRequest:
     content = {"op": "delete_range", **_query(request, *OPERATIONS["delete_range"].fields)}
     if content.get("prefix") == "" and "start" not in content:
         raise BadRequest("`prefix` must not be empty. If you really want to delete all keys, use `start=`.")
+    if "end" in content and "" in (content.get("start"), content["end"]):
+        raise BadRequest(
+            "With `end`, neither `start` nor `end` may be empty. To delete from the first key, omit `start`."
+        )
     return _write(request, content, lambda reply, _: Response(200, reply))
 
 

@@ -37,6 +37,8 @@ def check_unknown(request: Request, operation: Operation) -> list[str]:
         known |= _OF_AN_ITEM
     # A field that is null counts as absent. A tuple can't come from JSON, so the server has added that field itself.
     names = [name for name, value in request.items() if name not in known and not isinstance(value, tuple | None)]
+    if not names:
+        return names
     if _is_checked(operation) and len(names) > UNKNOWN_MAX:
         raise BadRequest(
             f"The request has over {UNKNOWN_MAX} unknown fields, so nothing was done; put data in `value`."

@@ -140,6 +140,8 @@ def test_a_write_with_a_misspelled_field_is_refused_with_a_suggestion(alone: Clu
             assert response.status == 400 and f"Did you mean {meant}?" in response.json["message"], request
         for target in ("/kv?prefix=log/&limit=1", "/kv/log/3?dry_run"):
             assert "nothing was done" in web.send(http("DELETE", target)).response().json["message"]
+        for target in ("/kv?start=&end=z", "/kv?start=a&end="):
+            assert "may be empty" in web.send(http("DELETE", target)).response().json["message"]
     assert talk.ask(op="get", key="log/3")["rev"] == rev
 
 
@@ -151,6 +153,9 @@ def test_a_write_with_a_misspelled_field_is_refused_with_a_suggestion(alone: Clu
         ("/kv?key=k&Rev=7", "rev"),
         ("/kv?prefx=a/", "prefix"),
         ("/kv?prefix=a/&keys-only", "keys_only"),
+        ("/kv?limit=1&offset=5", "start"),
+        ("/kv?order=desc", "reverse"),
+        ("/history?key=k&last=1", "reverse"),
         ("/history?prefx=a/", "prefix"),
         ("/history?key=k&since=7", "from"),
         ("/watch?prefx=a/", "prefix"),
