@@ -93,8 +93,7 @@ class Argument:
         empty or none of the choices, or if `kind` refuses it."""
         if not text and not self.may_be_empty:
             named = self.flags[-1] if self.flags else self.value
-            advice = " If you don't need it, leave it out." if self.flags or self.is_optional else ""
-            raise UsageError(f"{named} is empty, so nothing was done. Is a shell variable unset?{advice}")
+            raise UsageError(f"{named} is empty, so nothing was done. Is a shell variable unset?")
         try:
             if self.choices and text not in self.choices:
                 raise argparse.ArgumentTypeError(f"{text!r} is not one of {', '.join(self.choices)}")

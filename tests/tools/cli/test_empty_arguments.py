@@ -24,7 +24,6 @@ MAY_BE_EMPTY = {
     "elect": "--value COMMAND",
     "once": "COMMAND",
     "queue": "ARGUMENT --value",
-    "export": "--start --end",
     "mirror": "--target-credentials",
     "completion": "LINE",
 }
@@ -70,6 +69,7 @@ def test_an_unset_variable_changes_nothing(client, tmp_path):
         ["import", "in.jsonl", "--into", "--dry-run"],
         ["mirror", client.servers[0], "", "--into", "copy/", "--once"],
         ["del", "--all", "--credentials", ""],
+        ["revert", "--prefix", "a", "--to", "0", "--yes"],
     ):
         assert ddb(client.servers[0], *words, cwd=tmp_path).returncode == 2, words
     assert dict(client.items()) == {KEY: "kept"}
@@ -97,6 +97,11 @@ def test_an_empty_pipe_is_no_value(client, words):
     for ran in (piped(client, *words), piped(client, *words, stdin=subprocess.DEVNULL)):
         assert ran.returncode == 2 and b"pass ''" in ran.stderr
     assert dict(client.items()) == {KEY: "kept"}
+
+
+def test_an_import_fails_on_an_empty_pipe_but_not_on_an_empty_file(client, tmp_path):
+    (tmp_path / "empty").touch()
+    assert [piped(client, "import", name, "-q").returncode for name in ("-", tmp_path / "empty")] == [2, 0]
 
 
 def test_an_empty_value_can_be_written_on_purpose(client, tmp_path):

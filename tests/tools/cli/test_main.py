@@ -775,7 +775,7 @@ def test_the_overview_has_every_command_and_fits_a_terminal(run_here: Run) -> No
     assert run_here() == Ran(2, "", shown)
 
 
-IS_EMPTY = "is empty, so nothing was done. Is a shell variable unset? If you don't need it, leave it out."
+IS_EMPTY = "is empty, so nothing was done. Is a shell variable unset?"
 
 
 @pytest.mark.parametrize(

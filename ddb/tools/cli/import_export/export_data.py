@@ -62,8 +62,8 @@ MISLEADING_SUFFIXES: Final = {
 @command(
     Argument("FILE", "the file to write, or - for standard output"),
     Argument("--prefix PREFIX", "only keys with this prefix", utf8),
-    START,
-    END,
+    Argument(START.usage, START.help, utf8),  # unlike in a listing, these must not be empty
+    Argument(END.usage, END.help, utf8),
     Argument("--force", "replace FILE if it exists, or write into a pipe or device"),
     Argument("--restart", "start over instead of resuming"),
     QUIET,

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import io
 import json
 import os
 import re
@@ -23,7 +24,7 @@ import sys
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from ddb import strict_json
 from ddb.client.generated.client import Client
@@ -108,6 +109,8 @@ def import_(client: Client, args: argparse.Namespace) -> int:
                 f"{args.file} looks like a backup, so importing it would overwrite current values with old ones. "
                 "Select keys with --prefix PREFIX, or pass --all to import everything."
             )
+        if not stream.seekable() and not cast(io.BufferedReader, stream).peek(1):
+            raise UsageError("The input is empty, so nothing was imported. Did the command before the pipe fail?")
         source = Source(stream, args.file, args.into, args.format, args.prefix or "")
         source.accepts_inconsistent = args.accept_inconsistent
         if args.type and source.form not in UNTYPED:
@@ -142,7 +145,7 @@ def _show(client: Client, source: Source) -> str:
     count, typed = 0, None
     try:
         if (texts := source.untyped) is not None:
-            typed = untyped.read_all(client, texts)
+            typed = untyped.read_all(client, texts, source.has_lost_types)
     except UsageError:
         raise
     except DdbError:
@@ -159,12 +162,12 @@ def _with_type(record: dict[str, Any], typed: dict[str, Any]) -> dict[str, Any]:
     return {**record, "value": typed[record["key"]]} if record["key"] in typed else record
 
 
-def _operation(record: dict[str, Any], into: str) -> dict[str, Any]:
+def _operation(record: dict[str, Any], source: Source) -> dict[str, Any]:
     """The put or the delete that stores `record`."""
     if "value" not in record:
         return {"op": "delete", "key": record["key"]}
     put = {"op": "put", "key": record["key"], "value": record["value"]}
-    return put | copied_ttl(record, record["key"], into)
+    return put | ({"keep_ttl": True} if source.is_scan else copied_ttl(record, record["key"], source.into))
 
 
 def _fits_a_batch(line: bytes) -> bool:
@@ -238,7 +241,7 @@ class Importer:
 
     def __enter__(self) -> Importer:
         require_upgraded(self._client)
-        self._typed = untyped.read_all(self._client, self._texts or {})
+        self._typed = untyped.read_all(self._client, self._texts or {}, self._source.has_lost_types)
         self._resume()
         self._open_session()
         return self
@@ -278,7 +281,7 @@ class Importer:
                 break
             if old_log:
                 self._client.delete_prefix(old_log, timeout_s=self._patience_s)
-            ops.append(_operation(record, self._source.into))
+            ops.append(_operation(record, self._source))
             size += more
         if self._state is not None:
             self._state.unlink(missing_ok=True)

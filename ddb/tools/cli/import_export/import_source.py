@@ -115,6 +115,16 @@ class Source:
         return fault and f"{self.name} {fault} {ACCEPT}"
 
     @property
+    def is_scan(self) -> bool:
+        """Whether the input comes from `ddb scan -o csv`, which prints no TTLs."""
+        return self._document is not None and self._document.is_scan
+
+    @property
+    def has_lost_types(self) -> bool:
+        """Whether the input is a scan of 5.9.0 or earlier, which printed no types."""
+        return self.is_scan and self._document is not None and not any(one.has_type for one in self._document.entries)
+
+    @property
     def untyped(self) -> dict[str, str] | None:
         """By their keys in the cluster, the values that are text without a stated type. None if the file is streamed
         and all its text is like that."""

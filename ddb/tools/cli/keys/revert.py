@@ -12,7 +12,7 @@ from ddb.client.generated.client import Client
 from ddb.protocol.recipe_lines import ROOT
 from ddb.tools.cli import calls
 from ddb.tools.cli.advice import command_line
-from ddb.tools.cli.arguments import Argument, command, revision, utf8
+from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES
 from ddb.tools.cli.console import NotFound, UsageError, complain
 from ddb.tools.cli.formats import ALL_FORMATS, show_row
@@ -25,7 +25,7 @@ from ddb.tools.cli.keys.undo_plan import GAP, HELD, UNPROVED, Reversal, return_t
 @command(
     Argument("[KEY]", "the key", utf8),
     Argument("--prefix PREFIX", "put all keys with this prefix back as they were at R", utf8),
-    Argument("--to R", "the revision to go back to; for KEY, the one that wrote the value (required)", revision),
+    Argument("--to R", "the revision to go back to; for KEY, the one that wrote the value (required)", positive),
     Argument("--skip-unknown", "skip keys whose state at R can't be proved"),
     Argument("--skip-changed", "skip keys that are modified while the command runs"),
     Argument("--dry-run", "list all changes without applying them"),

@@ -17,7 +17,7 @@ from ddb.client.bare import Sender
 from ddb.client.values import from_wire
 from ddb.errors import DdbError, Forbidden
 from ddb.tools.cli import console
-from ddb.tools.cli.console import File, UsageError, parse_json
+from ddb.tools.cli.console import File, UsageError, parse_json, reads_as_json
 from ddb.util.plural import plural
 from ddb.util.text import decode
 lazy from ddb.client.generated.client import Client
@@ -58,6 +58,8 @@ def read_as(text: str, kind: str) -> Any:
             if kind_of(value := parse_json(text, "")) == BYTES:  # as `ddb scan` prints bytes
                 return value
         return {"$b64": base64.b64encode(text.encode()).decode()}
+    if not word:
+        raise UsageError("The new value is empty.")
     value = parse_json(text, "The new value")
     if kind_of(value) != kind:
         raise UsageError(f"The new value is {kind_of(value)}.")
@@ -79,7 +81,7 @@ def put(client: Sender, request: dict[str, Any], argument: str | File) -> dict[s
     try:
         value = _file_as(argument, given, kind) if isinstance(argument, File) else _word_as(given, kind)
     except UsageError as error:
-        why = f"The key {key!r} holds {kind}. {error.message} To change its type, add -t text or -t json."
+        why = f"The key {key!r} holds {kind}. {error.message} Correct it, or change the type with -t text or -t json."
         return _refuse(client, key, conditions, found, error.message if kind in (None, TEXT) else why)
     request = {**request, "value": value, **({"if": conditions} if conditions else {})}
     reply = client.call({**request, "if": [*conditions, {"rev": found["rev"]}]})
@@ -102,10 +104,10 @@ def _refuse(
 
 def _word_as(text: str, kind: str | None) -> Any:
     """The value for a key of the type `kind`, or for a new key if that is None."""
-    if kind is None and text.lower() in BOOLEANS:
+    if kind is None and (word := text.rstrip("\r\n")).lower() in BOOLEANS:
         raise UsageError(
-            f"The key is new, so {text} could be a boolean or text. Write `{text.lower()} -t json` for a boolean, or "
-            f"`{text} -t text` for text."
+            f"The key is new, so {word} could be a boolean or text. Write `{word.lower()} -t json` for a boolean, or "
+            f"`{word} -t text` for text."
         )
     return read_as(text, kind or TEXT)
 
@@ -116,7 +118,7 @@ def _file_as(file: File, encoded: dict[str, str], kind: str | None) -> Any:
         return encoded
     content = from_wire(encoded)
     try:
-        return content.decode() if kind in (None, TEXT) else read_as(decode(content), kind)
+        return _word_as(content.decode() if kind in (None, TEXT) else decode(content), kind)
     except UnicodeDecodeError:
         raise UsageError(f"{file} is not UTF-8. To store other bytes, use -t bytes.") from None
 
@@ -128,11 +130,13 @@ def _condition_as(condition: dict[str, Any], kind: str) -> dict[str, Any]:
     return condition
 
 
-def read_all(client: Client, texts: Mapping[str, str]) -> dict[str, Any]:
+def read_all(client: Client, texts: Mapping[str, str], had_types: bool = False) -> dict[str, Any]:
     """Read each of the `texts` as the type of its key, and return those that are no longer text. Raises UsageError if
-    any of them would change a type."""
+    any of them would change a type. `had_types` says that the texts were printed from values of any type."""
     values, refused = {}, []
+    unclear = {key for key, text in texts.items() if reads_as_json(text)} if had_types else set()
     for key, stored in _stored(client, sorted(texts)):
+        unclear.discard(key)
         if type(stored) is not str:
             try:
                 values[key] = read_as(texts[key], kind_of(stored))
@@ -143,6 +147,11 @@ def read_all(client: Client, texts: Mapping[str, str]) -> dict[str, Any]:
         raise UsageError(
             f"{refused[0]}{others} Correct the input, or first change the key's type with `ddb put`. To turn every "
             "value into text, even booleans, add -t text."
+        )
+    if unclear:
+        raise UsageError(
+            f"The file is a scan without the column `type`, so the value of the new key {min(unclear)!r} could be JSON "
+            "or text. Add that column, with json or text in each row. To store every value as text, add -t text."
         )
     return values
 

@@ -114,6 +114,29 @@ def test_a_scan_of_an_earlier_release_has_no_types_but_keeps_those_of_the_keys(
         csv.writer(file).writerows(row[:-1] for row in cells(run("scan", "-o", "csv")))
     run("import", str(tmp_path / "old.csv"))
     assert repr(dict(client.items(""))) == repr(values) and client.get("k00").version == 2
+    run("del", "--all")
+    with pytest.raises(AssertionError, match="the new key 'k00' could be JSON or text"):
+        run("import", str(tmp_path / "old.csv"))
+    assert client.count() == 0
+    run("import", str(tmp_path / "old.csv"), "-t", "text")
+    assert client["k00"] == "5"
+
+
+def test_importing_a_scan_leaves_the_ttl_of_a_key_alone(client: Client, run: Run, tmp_path: Path) -> None:
+    client.put("code", 4711, ttl_s=3600)
+    client.put("plain", "Oslo")
+    (tmp_path / "saved").write_text(run("scan", "-o", "csv").replace("4711", "4712"))
+    run("import", str(tmp_path / "saved"))
+    assert [(item.value, item.ttl_s is not None) for item in client.scan()] == [(4712, True), ("Oslo", False)]
+
+
+@pytest.mark.parametrize("form", ["key,value,TTL\nk,v,%s\n", '{"key":"k","value":"v","ttl":"%s"}\n'])
+def test_a_ttl_in_text_is_refused_unless_it_means_forever(form: str) -> None:
+    for ttl in ("60", "5m", "0.5", " 1 day", "PT5M"):
+        with pytest.raises(UsageError, match="reads a TTL only as a JSON number"):
+            read(form % ttl)
+    for ttl in ("", "0", "-1", "0s", "never"):
+        assert read(form % ttl)[0] == {"k": "v"}
 
 
 @pytest.mark.parametrize(

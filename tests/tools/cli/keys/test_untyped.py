@@ -108,12 +108,12 @@ def test_a_file_is_read_as_the_type_of_the_key_too(client, run):
 
 
 def test_a_new_key_gets_text_but_true_and_false_need_a_type(client, run):
-    for words in (["false"], ["False"], ["--value", "false"], ["false", "--if-absent"]):
-        ran = run("put", KEY, *words)
+    for words in (["false"], ["False"], ["--value", "false"], ["false", "--if-absent"], ["--file", "-"]):
+        ran = run("put", KEY, *words, stdin=b"false\n")
         assert ran.code == 2 and "false -t json" in ran.err and "alse -t text" in ran.err and not stored(client)
     for text in ("5", "null", "{}", "true story"):
         assert run("put", text, text).code == 0 and client.get(text).value == text
-    assert run("put", "file", "--file", "-", stdin=b"true").code == 0 and client.get("file").value == "true"
+    assert run("put", "file", "--file", "-", "-t", "text", stdin=b"true\n").code == 0 and client["file"] == "true\n"
 
 
 def test_conditions_compare_by_the_type_of_the_key_and_keep_their_exit_code(client, run):

@@ -172,7 +172,7 @@ def test_a_monitor_needs_only_the_right_to_read(cluster, capsys: pytest.CaptureF
         ("--force", "COMMAND is missing"),
         ("--overdue 1h", "COMMAND is missing"),
         ("-- true", "--every is missing"),
-        *((f"--every={text} -- true", "is not a time") for text in ("0", "-1h", "1M", "h", "nan", "", "9999w")),
+        *((f"--every={text} -- true", "is not a time") for text in ("0", "-1h", "1M", "h", "nan", "9999w")),
     ],
 )
 def test_invalid_arguments_exit_2_and_change_nothing(once, client: Client, words: str, message: str) -> None:

@@ -20,7 +20,14 @@ from typing import Any, Final, NamedTuple
 
 from ddb.tools.cli.console import UsageError, parse_json
 from ddb.tools.cli.formats import restored
-from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, listed, shown
+from ddb.tools.cli.import_export.import_formats.documents import (
+    Document,
+    Entry,
+    Refused,
+    listed,
+    refuse_unread_ttl,
+    shown,
+)
 
 TITLE_LINES_MAX: Final = 100
 USUAL: Final = ",;\t|"
@@ -64,9 +71,9 @@ def read(text: str) -> Document:
     if heading.cells.count("key") > 1 or heading.cells.count("value") > 1:
         raise Refused(f"Several columns are named key or value. {EXAMPLE}", heading.line)
     key_at, value_at = heading.cells.index("key"), heading.cells.index("value")
-    document = Document("csv", [], _title_notes(text, heading))
+    document = Document("csv", [], _title_notes(text, heading), is_scan=OF_SCAN.issubset([*heading.cells, "type"]))
     left_out: set[int] = set()
-    type_at = _type_column(text, heading)
+    type_at, has_ttls = _type_column(text, heading), "ttl" in heading.cells
     for row, line in _rows(text, heading):
         if _is_heading(row, heading):
             document.notes.append(f"Line {line} repeats the header and was skipped.")
@@ -77,6 +84,8 @@ def read(text: str) -> Document:
         if len(row) <= max(key_at, value_at) or not (row[key_at].strip() if type_at is None else row[key_at]):
             example = heading.separator.join(("city", "Oslo"))
             raise Refused(f"The row {shown(row)} lacks its key or value. Write it like {example}.", line)
+        if has_ttls:
+            refuse_unread_ttl(dict(zip(heading.cells, row)).get("ttl", ""), line)
         key, value = row[key_at], row[value_at]
         kind = "" if type_at is None else _type_in(row, type_at)
         if type_at is not None:

@@ -46,6 +46,7 @@ class Document:
     form: str
     entries: list[Entry]
     notes: list[str] = field(default_factory=list)
+    is_scan: bool = False  # whether `ddb scan -o csv` has written it
 
     def refuse_duplicates(self) -> None:
         """Raise Refused if a key appears twice with different values."""
@@ -58,6 +59,16 @@ class Document:
                 raise Refused(
                     f"The key {shown(key)} appears twice{also}, with different values. Remove one.", entry.line
                 )
+
+
+def refuse_unread_ttl(ttl: str, line: int = 0) -> None:
+    """Raise Refused if the text `ttl` may stand for a duration. Leaving it out would make the key permanent."""
+    if re.match(r"[^-1-9]*[1-9]", ttl):
+        raise Refused(
+            f'ddb reads a TTL only as a JSON number of seconds, as in {{"key":"a","value":1,"ttl":60}}, but not as '
+            f"{shown(ttl)}. For keys that never expire, remove or rename `ttl`.",
+            line,
+        )
 
 
 def substituted(pattern: re.Pattern[str], replacement: Callable[[re.Match[str]], str], text: str) -> str:

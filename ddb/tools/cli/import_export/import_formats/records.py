@@ -19,7 +19,7 @@ from typing import Any, Final
 from ddb.client.values import to_wire
 from ddb.protocol.commands import TTL_MS_MAX
 from ddb.tools.cli.import_export.export_data import is_about_export
-from ddb.tools.cli.import_export.import_formats.documents import LISTED_MAX, Refused, listed, shown
+from ddb.tools.cli.import_export.import_formats.documents import LISTED_MAX, Refused, listed, refuse_unread_ttl, shown
 
 ENCODED: Final = ("etcd", "consul")
 TTL_MIN_S: Final = 0.001
@@ -144,6 +144,8 @@ class Records:
         ours = {}
         for name, value in record.items():
             low = name.lower()
+            if low == "ttl" and isinstance(value, str):
+                refuse_unread_ttl(value)
             if name in OURS or (low in OURS and low not in record and low not in ours):
                 ours[low] = value
             elif name in ("ttl", "expires_at") and type(value) in (int, float) and _has_ttl(record):
