@@ -24,7 +24,8 @@ IGNORED_MAX: Final = 10  # a reply names at most this many ignored fields
 UNKNOWN_MAX: Final = 1000
 # A client may put back a whole item that it has read. The item has these fields, besides those of a put.
 _OF_AN_ITEM: Final = frozenset({"ok", "found", "rev", "created", "version", "leader", "lag"})
-_CACHE_BUSTER: Final = "rnd"  # it is one letter away from `end`, but web pages add it to reads
+# These resemble `end` and `rev`, but don't change what a read means. Web pages add `rnd` to defeat caches.
+_HARMLESS_IN_READS: Final = ("rnd", "cas")
 
 Request = dict[str, Any]
 
@@ -63,7 +64,7 @@ def find_near_miss(names: Collection[str], request: Request, operation: Operatio
     if not _is_checked(operation):
         return None
     if operation.action is Action.QUERY:
-        names = [name for name in names if name != _CACHE_BUSTER]
+        names = [name for name in names if name not in _HARMLESS_IN_READS]
     own = (*operation.fields, *(SESSION_FIELDS if operation.retry is Retry.IN_SESSION else ()))
     absent = [field for field in own if request.get(field) is None and not (field == "value" and field in request)]
     return next(((name, meant) for name in names if (meant := near_miss(name, absent))), None)
