@@ -23,6 +23,7 @@ from unittest import mock
 from ddb import aio
 from ddb.tools.cli import arguments
 from ddb.tools.cli.main import guarded
+from ddb.tools.sim.host import WALL_MS
 from ddb.util import clock
 
 
@@ -123,7 +124,9 @@ class _Blocking:
 def _simulated_library(thread: _LockStep, rng: random.Random) -> Iterator[None]:
     """Patch the CLI modules to use the simulated clock and to take random numbers from `rng`."""
     now = asyncio.get_running_loop().time
-    time = types.SimpleNamespace(monotonic=now, sleep=lambda for_s: thread.call(asyncio.sleep, for_s))
+    time = types.SimpleNamespace(
+        monotonic=now, time=lambda: WALL_MS / 1000 + now(), sleep=lambda for_s: thread.call(asyncio.sleep, for_s)
+    )
     stand_ins = [("time", sys.modules["time"], time), ("now", clock.now, now), ("random", random, rng)]
     with contextlib.ExitStack() as patches:
         for module in [module for name, module in sys.modules.items() if name.startswith("ddb.tools.cli.")]:

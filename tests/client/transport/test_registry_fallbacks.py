@@ -55,7 +55,7 @@ def test_a_client_and_its_clone_both_fall_back_to_the_working_registry_address(
 @pytest.mark.slow
 @pytest.mark.usefixtures("capsys")
 def test_cli_commands_use_fallback_addresses_and_copy_them_into_new_credentials(file: str, tmp_path: Path) -> None:
-    for words in (["status"], ["put", "k", "v"], ["user", "add", "ann", "--admin", "--file", str(tmp_path / "ann")]):
+    for words in (["status"], ["put", "k", "2"], ["user", "add", "ann", "--admin", "--file", str(tmp_path / "ann")]):
         assert main.main([*words, "--credentials", file]) == 0
     assert Credentials.load(tmp_path / "ann").servers[1:] == Credentials.load(file).servers
 

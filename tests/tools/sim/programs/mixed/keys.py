@@ -69,7 +69,7 @@ class Expiring(Settings):
             self.require(self.run.sim.now < self._latest_end_at(put), NO_LONGER, put)
 
     def _latest_end_at(self, put: Change) -> float:
-        """An import starts the time of a value over. It may end late by the time without a leader, but only by that in
+        """An import counts as a new start. A value may end late by the time without a leader, but only by that in
         which the key had this value, or an undo was writing it."""
         lives = [one for one in self.history.of[put.key] if one.value == put.value]
         began_at = max(one.seen_at for one in lives if one.by != "undo")
@@ -115,7 +115,7 @@ class Leased(Feature):
                     me.explain_loss(self.workload.ttl_s)
 
     def check_change(self, change: Change, revision: list[Change]) -> None:
-        # An export has such keys without their leases, so only those that a program has put have one.
+        # Only the keys that a program has put have a lease.
         if change.by in ("undo", "import") and (old := change.replaced):
             # An import promises this only for the keys that had their lease when it began.
             is_concurrent = change.by == "import" and old.seen_at > change.command.began_at
