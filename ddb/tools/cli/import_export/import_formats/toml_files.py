@@ -28,8 +28,8 @@ _STRING_OR_COMMENT: Final = re.compile(
     r"'''(?:[^']++|'(?!''))*+'{0,5}|'[^'\n]*+'?|#[^\n]*",
     re.DOTALL,
 )
-# What tomllib must not see. It needs quadratic memory for the dots of a key, and over 100 bytes for each digit of a
-# number. It also drops the digits of a time beyond microseconds.
+# These patterns are refused before tomllib runs. It needs quadratic memory for the dots of a key, and over 100 bytes
+# for each digit of a number. It also drops the digits of a time beyond microseconds.
 _UNREADABLE: Final = {
     rf"\.(?:[^.=,\n]*+\.){{{DEPTH_MAX}}}": _TOO_DEEP,
     rf"\b\w{{{WORD_MAX + 1}}}": f"A key or a number has more than {WORD_MAX:,} characters, so ddb can't store it.",
