@@ -27,7 +27,7 @@ from ddb.util.terminal import escaped, runnable
 ELECTIONS: Final = ("bully", "raft")
 NODE_PORT: Final = 8050
 REGISTRY_DATA_DIR: Final = "ddb-data-registry"
-POLICY_OPTIONS: Final = ("entries", "retain_entries", "retain_bytes", "versions_s")
+POLICY_OPTIONS: Final = ("entries", "retain_entries", "retain_bytes", "versions_s", "versions_bytes")
 USAGE: Final = 2
 MIB: Final = 1 << 20
 _SERVICE_LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
@@ -81,7 +81,7 @@ class CheckpointPolicy:
 
     A checkpoint is due once the log has grown by `entries` or by `bytes`. Afterwards the log still keeps the
     `retain_entries` entries before the checkpoint, for followers that lag a little. The history for watches keeps as
-    many entries, but at most `retain_bytes`. The versions of keys stay for `versions_s`, in half as many bytes.
+    many entries, but at most `retain_bytes`. The versions of keys stay for `versions_s`, in `versions_bytes`.
 
     The checkpoint of a large file may wait for up to `stretch_max` times as much log (engine/checkpoint_schedule.py).
     """
@@ -92,6 +92,7 @@ class CheckpointPolicy:
     retain_bytes: int = 64 * MIB
     stretch_max: int = 4
     versions_s: float = 30 * 86400.0
+    versions_bytes: int = 160 * MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,8 +214,13 @@ def node_parser() -> ServerParser:
         dest="versions_s",
         type=seconds(0, 1e9),
         metavar="TIME",
-        help="keep the last 10 versions of each key for this long, in up to half of --retain-bytes; 0 turns versions "
-        "off (default: 30d)",
+        help="keep the last 10 versions of each key for this long; 0 turns versions off (default: 30d)",
+    )
+    add(
+        "--versions-bytes",
+        type=whole(0, 1 << 40),
+        metavar="BYTES",
+        help="the maximum size of all keys' versions, in the snapshot (default: 160 MiB)",
     )
     add(
         "--cache",

@@ -55,7 +55,7 @@ class Cluster:
     reuse them. `timeout_s` limits each wait for the nodes. Raises `StartupError` if a server fails to start.
 
     As in `ddb.start_node`, `tuning` accepts `election`, `election_timeout_s`, `replace_after_s`, `checkpoint_every`,
-    `retain`, `retain_bytes`, `keep_versions_for_s`, `max_frame_bytes`, `cache_mib` and `ballast_mib`.
+    `retain`, `retain_bytes`, `keep_versions_for_s`, `versions_bytes`, `max_frame_bytes`, `cache_mib` and `ballast_mib`.
     """
 
     def __init__(

@@ -30,7 +30,7 @@ from ddb.protocol.commands import SCAN_BYTES_MAX
 from ddb.security import credentials, joining
 from ddb.service import deadlines, handlers
 from ddb.state import conditions, history, kv, leases, queues, sessions, users
-from ddb.storage import group_commit, sqlite_snapshot, sqlite_versions, versions
+from ddb.storage import bursts, group_commit, sqlite_snapshot, sqlite_versions, versions
 from ddb.tools.cli import formats
 from ddb.tools.cli.import_export import export_data, import_source
 from ddb.tools.cli.keys import undo
@@ -95,13 +95,17 @@ LIMITS: dict[str, list[float]] = {
     "History kept": [NODE.policy.retain_entries, NODE.policy.retain_bytes],
     "Versions of a key": [sqlite_versions.VERSIONS_MAX, NODE.policy.versions_s],
     "Versions of all keys": [
-        NODE.policy.retain_bytes // 2,
-        0.5,
+        NODE.policy.versions_bytes,
         1,
         versions.FREE_SPACE_PART,
         sqlite_versions.VERSION_BYTES,
     ],
-    "New versions between two snapshot updates (usually every 100,000 writes)": [versions.ADDED_BYTES_MAX],
+    "Versions in one burst": [
+        bursts.BULK_BYTES_MAX,
+        bursts.BULK_KEYS,
+        bursts.ADDED_BYTES_MAX + bursts.RESERVE_BYTES,
+        bursts.REFILL_BYTES_PER_S,
+    ],
     "`scan` or `count` at a past revision": [history.LOOKED_AT_MAX],
     "Trace events": [traces.EVENTS_A_SECOND],
     "Sessions": [sessions.SESSIONS_MAX],

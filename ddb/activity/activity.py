@@ -60,19 +60,19 @@ class Activity:
         saved_rev, saved = store.saved_times()
         self._table = machine.table
         self._wall_ms = wall_ms
-        self._times = RevisionTimes(saved.get("spans", ()), wall_ms())
+        self.times = RevisionTimes(saved.get("spans", ()), wall_ms())
         if saved_rev < machine.applied:  # an older version has written the snapshot, or the disk was full
-            self._times.note(saved_rev + 1, UNKNOWN)
+            self.times.note(saved_rev + 1, UNKNOWN)
             for rev, at_ms in store.times_in_history(saved_rev):
-                self._times.note(rev, at_ms)
+                self.times.note(rev, at_ms)
         self._turns = Turns(machine.table, machine.leases.of, saved.get("turns", {}))
-        self.census = Census(machine.table, self._times, saved.get("served", {}))
+        self.census = Census(machine.table, self.times, saved.get("served", {}))
         if saved_rev == machine.applied and saved.get("census"):
             self.census.load(saved["census"])
 
     def take(self, batch: Batch, changes: list[Change]) -> None:
         """Follow the `changes` that applying `batch` has made."""
-        self._times.note(batch.first, batch.at_ms)
+        self.times.note(batch.first, batch.at_ms)
         if of_recipes := [change for change in changes if ROOT in change[1]]:
             self.census.take(of_recipes, batch.at_ms)
             if of_others := [change for change in of_recipes if QUEUES not in change[1]]:
@@ -81,7 +81,7 @@ class Activity:
     def to_save(self) -> dict[str, Any]:
         """A copy of the times and the counts, for a checkpoint."""
         return {
-            "spans": [*self._times.spans],
+            "spans": [*self.times.spans],
             "turns": {**self._turns.began_ms},
             "served": {**self.census.served_ms},
             "census": self.census.to_save(),
@@ -132,4 +132,4 @@ class Activity:
         return Work(failed_jobs=int(not is_well), overdue_jobs=int(is_overdue))
 
     def _age(self, rev: int | None) -> Age:
-        return ABSENT if rev is None else self._times.age(rev, self._wall_ms())
+        return ABSENT if rev is None else self.times.age(rev, self._wall_ms())

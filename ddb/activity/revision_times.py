@@ -70,6 +70,16 @@ class RevisionTimes:
         """The first revision that has the same age as `rev`."""
         return self._revs[bisect_right(self._revs, rev) - 1]
 
+    def revision_before(self, at_ms: int, applied: int) -> int:
+        """The last revision up to `applied` that is certainly no later than `at_ms`, or 0."""
+        found = 0
+        for span, following in zip(self.spans, [*self._revs[1:], applied + 1], strict=True):
+            if span.last_ms > at_ms:
+                break
+            if span.last_ms != UNKNOWN:
+                found = following - 1
+        return found
+
     def age(self, rev: int, now_ms: int) -> Age:
         """How long before `now_ms` the revision `rev` was proposed."""
         after = bisect_right(self._revs, rev)

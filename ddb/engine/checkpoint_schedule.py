@@ -11,7 +11,7 @@ they stay apart. Many deletions, or an operator, can make all members write a ch
 stagger them again.
 
 When the writes die down, a checkpoint disturbs nobody, and spares the next start the replay. So a *lull* makes one due,
-too, unless there is little to replay.
+too, unless there is little to replay. So does a burst of versions that would otherwise be dropped (storage/bursts.py).
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class CheckpointSchedule:
         policy = self._policy
         if self._is_overdue or len(store.changed.removed) >= REMOVED_DUE or has_much_to_remove(store):
             return True
-        if self._lull_s >= self._turn * LULL_S:
+        if self._lull_s >= self._turn * LULL_S or store.versions.has_burst:
             return True
         growth = max(self._changes(applied) / policy.entries, self._log_bytes / policy.bytes)
         if growth < 1:

@@ -35,7 +35,7 @@ from ddb.protocol.waiter import Waiter
 from ddb.replica.replica import Replica
 from ddb.state.history import RECORD_REV, History
 from ddb.state.kv import StateMachine
-from ddb.storage import sqlite_snapshot
+from ddb.storage import sqlite_snapshot, version_gaps
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.sqlite_snapshot import FREE_SPACE_FACTOR, Meta
 from ddb.store import Store
@@ -261,7 +261,7 @@ class Checkpoints:
         last = next(self._history.backwards(applied + 1, *changed), None)
         floor = self._history.floor if last is None else last[RECORD_REV]
         self._history.forget(floor)
-        store.versions.add_gap([start], floor)
+        store.versions.add_gap(version_gaps.of_range(start, end), floor)
         return self._begin(applied, floor, (start, end))
 
     def _begin(self, applied: int, floor: int = 0, purged: tuple[str, str | None] | None = None) -> Checkpoint:

@@ -150,6 +150,8 @@ class Engine:
         self.history = History(self.store.meta.applied, self._settings.policy, self.store)
         self.history.versions = self.store.versions.records
         self.history.version_gaps = self.store.versions.gaps
+        self.history.trimmed = self.store.versions.trimmed
+        self.history.revision_before = lambda at_ms, applied: self.activity.times.revision_before(at_ms, applied)
         self.store.versions.policy = self._settings.policy
         self.store.versions.wall_ms = system.wall_ms
         machine = self._load_machine()

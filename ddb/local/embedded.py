@@ -163,8 +163,8 @@ def start_node(
     Without a `registry` (HOST:PORT), the node runs standalone. Without a `port`, it reuses its previous port or picks a
     free one. Other keywords match the options of `ddb node`; None selects the default. `tuning` accepts `election`,
     `election_timeout_s`, `replace_after_s`, `checkpoint_every`, `retain`, `retain_bytes`, `keep_versions_for_s`,
-    `max_frame_bytes`, `cache_mib` and `ballast_mib`. `DDB_*` environment variables are ignored, and `join` doesn't
-    appear in the process list.
+    `versions_bytes`, `max_frame_bytes`, `cache_mib` and `ballast_mib`. `DDB_*` environment variables are ignored, and
+    `join` doesn't appear in the process list.
 
     Returns once the node is ready or is waiting for other nodes, so one thread can start several nodes in turn.
 

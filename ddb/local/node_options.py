@@ -33,6 +33,7 @@ class Tuning(TypedDict, total=False):
     retain: int | None
     retain_bytes: int | None
     keep_versions_for_s: float | None
+    versions_bytes: int | None
     max_frame_bytes: int | None
     cache_mib: int | None
     ballast_mib: int | None

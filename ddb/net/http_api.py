@@ -492,8 +492,10 @@ COMMON_FIELDS: Final = ("timeout", "forward")
 READ_FIELDS: Final = (*COMMON_FIELDS, "read", "max_lag")
 FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
     **dict.fromkeys(("key", "prefix", "start", "end", "read", "queue"), lambda text, name: text),
-    **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease"), _number),
+    **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "locate"), _number),
     **dict.fromkeys(("ttl", "timeout", "max_lag"), _time),
-    **dict.fromkeys(("forward", "reverse", "keys_only", "columns", "previous", "versions", "gaps", "keep_ttl"), _flag),
+    **dict.fromkeys(
+        ("forward", "reverse", "keys_only", "columns", "previous", "versions", "gaps", "completes", "keep_ttl"), _flag
+    ),
 }
 """For each parameter of a query string, the function that converts its text to the value of the request's field."""

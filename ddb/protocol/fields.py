@@ -63,6 +63,8 @@ _JSON: Final = {
     "previous": "true: also show what each change replaced",
     "versions": "true: also list the versions kept from before `oldest`",
     "gaps": "true: also say where versions may be missing",
+    "completes": "true: also say whether each change completed a queue's item",
+    "locate": "a Unix time in ms; `located` is then a revision no later than it",
     "ops": "a list of puts and deletes",
     "then": "the operations to run if all conditions hold",
     "else": "the operations to run otherwise",

@@ -151,7 +151,9 @@ _KEYS: Final = {
         "Stream changes until you disconnect.", "PREFIX? key? from? queue? keys_only?", "user/"
     ),
     "history": _read(Who.BY_KEYS).described(
-        "List past changes.", "KEY? prefix? from? to? limit? reverse? previous? versions? gaps? read? max_lag?", "city"
+        "List past changes.",
+        "KEY? prefix? from? to? limit? reverse? previous? versions? gaps? completes? locate? read? max_lag?",
+        "city",
     ),
 }
 _MANY_KEYS: Final = {

@@ -27,7 +27,9 @@ LOG_LIMIT: Final = 100
 LOG_LIMIT_MAX: Final = 10_000
 LOG_BYTES_MAX: Final = 4 << 20
 
-ADMIN_ONLY_FIELDS: Final = frozenset({"keys", "sessions", "leases", "watchers", "digest", "longest_turn", "warnings"})
+ADMIN_ONLY_FIELDS: Final = frozenset(
+    {"keys", "sessions", "leases", "watchers", "digest", "longest_turn", "warnings", "lost_versions"}
+)
 """The fields of `status` that only administrators see, because they reveal something about other users' data."""
 
 Answer = dict[str, Any]
@@ -100,6 +102,7 @@ class Status:
             "snapshot": {"rev": engine.store.meta.applied},
             "backup": engine.backup.last,
             "history": {"oldest": engine.history.floor + 1},
+            "lost_versions": engine.store.versions.losses(),
             "watchers": self._watchers.count,
             **self.members(),
             "moves": [{"name": one.name, "id": one.id, "address": one.address} for one in self._moves()],

@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from heapq import merge
 from itertools import chain, islice, takewhile
@@ -35,9 +35,11 @@ from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.protocol.commands import HISTORY_LIMIT_MAX, SCAN_BYTES_MAX, prepare_read, whole
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
 from ddb.protocol.messages import Batch
+from ddb.protocol.queue_keys import QUEUES, folder_end
 from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
 from ddb.state.kv import Change
 from ddb.state.queries import answer, get_reply
+from ddb.state.queue_orders import Intent, intent_of
 from ddb.state.table import CHECKSUM, CREATED, REV, VALUE, Row, Rows, Table
 from ddb.strict_json import encode, encode_string, optional, splice
 
@@ -46,7 +48,9 @@ log = logging.getLogger(__name__)
 Record = tuple[int, str, Row | None, int, int, int, str, Row | None, int]
 """One change in the history: `(rev, key, row, session, term, at_ms, user, old row, old end)`. `at_ms` is the
 leader's time of day, in milliseconds since 1970. The other fields are those of `kv.Change`, but the old row may be
-NOT_KEPT. In a version (storage/versions.py), so may the new row."""
+NOT_KEPT. In a version (storage/versions.py), so may the new row, and the old end is 0 or one of these:"""
+COMPLETES: Final = -1  # the change's revision has completed a queue's item
+UNRECORDED: Final = -2  # an older release has stored the version, and has not recorded that
 
 NOT_KEPT: Final[Row] = (b"", 0, 0, 0, 0, 0)
 """Stands for a replaced row that the history lacks, for example because an older version has written the change."""
@@ -58,6 +62,7 @@ RECORD_ROW: Final = 2
 RECORD_SESSION: Final = 3
 RECORD_AT: Final = 5
 
+END_OF_KEY: Final = "\0"  # a key with this ending is the end of the range that has only this key
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
 VERSIONS_MAX: Final = 10  # how many changes of each key outlast the history (storage/versions.py)
@@ -122,6 +127,15 @@ def within(records: Iterator[Record], start: str, end: str | None) -> Iterator[R
     return (record for record in records if start <= record[RECORD_KEY] and (end is None or record[RECORD_KEY] < end))
 
 
+def completes(of_queues: Iterable[Record]) -> bool:
+    """Whether a revision that made these changes to the keys of queues has completed an item."""
+    changes = [
+        {"key": key, "event": "put" if row else "delete", **({"client": client} if client > 0 else {})}
+        for _, key, row, client, *_ in of_queues
+    ]
+    return intent_of(changes) is Intent.CONSUMED
+
+
 class History:
     """All changes after the revision `floor`. Those after the revision `base` are in memory, and `stored` has older
     ones that checkpoints have written.
@@ -130,7 +144,8 @@ class History:
     snapshot or a restore replaces the history; `old_applied` is the last revision that watchers could get from the old
     history. `clock_ms` reads the expiry clock, for the `ttl` in replies. `wall_ms` reads the time of day, and
     `leads_in(term)` says whether this member is still the leader of that term. `versions` reads like
-    `StoredHistory.history`, but finds only some changes, and `version_gaps` says where (storage/versions.py).
+    `StoredHistory.history`, but finds only some changes, and `version_gaps` and `trimmed` say where
+    (storage/versions.py). For `revision_before`, see activity/revision_times.py.
     """
 
     def __init__(
@@ -146,6 +161,8 @@ class History:
         self.leads_in: Callable[[int], bool] = lambda term: True
         self.versions: Callable[[int, int, str, str | None, bool], Iterator[Record]] = lambda *bounds: iter(())
         self.version_gaps: Callable[[str, str | None], list[tuple[str, int]]] = lambda start, end: [(start, self.floor)]
+        self.trimmed: Callable[[Collection[str]], dict[str, int]] = lambda keys: {}
+        self.revision_before: Callable[[int, int], int] = lambda at_ms, applied: 0
         self._pages: deque[Page] = deque()
         self._bytes = 0
         self._entries = 0  # how many entries the batches of `_pages` have
@@ -344,9 +361,10 @@ class History:
         last = applied if asked["to"] is None else min(asked["to"], applied)
         limit = asked["limit"]
         found: list[bytes] = []
+        keys: set[str] = set()
         size = 0
         rev = 0
-        is_partial = False
+        notes: list[bytes] = []
         more = b"false"
         after = max(first - 1, past_begins)
         older = self.versions(after, min(last, floor), start, end, asked["reverse"]) if after < floor else ()
@@ -364,11 +382,11 @@ class History:
                     more = b"true"
                     break
                 rev = record[RECORD_REV]
-                may_be_partial = asked["previous"] and record[RECORD_SESSION] > 0 and rev > floor
-                is_partial = may_be_partial and self._reaches_beyond(rev, start, end)
+                notes = list(self._notes(record, asked, is_version=rev <= floor))
+            keys.add(record[RECORD_KEY])
             change = _change_json(record, self.clock_ms)
-            if is_partial:
-                change = splice(change, b'"partial":true')
+            if notes:
+                change = splice(change, b",".join(notes))
             found.append(self._with_previous(change, record) if asked["previous"] else change)
             size += len(found[-1])
             if asked["previous"] and size > PAGE_BYTES_MAX:
@@ -377,11 +395,25 @@ class History:
                 )
         changes = b",".join(found)
         reply = b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
+        if asked["locate"] is not None:
+            reply = splice(reply, b'"located":%d' % self.revision_before(asked["locate"], applied))
         if not asked["gaps"]:
             return reply
         gaps = [*self.version_gaps(start, end), (start, past_begins)] if first <= floor else []
-        listed = [{"prefix": prefix, "to": min(upto, floor)} for prefix, upto in gaps if upto >= first]
-        return splice(reply, b'"gaps":%b' % encode(listed))
+        listed = [_gap(prefix, min(upto, floor)) for prefix, upto in gaps if upto >= first]
+        trimmed = {key: min(upto, floor) for key, upto in self.trimmed(keys if floor else ()).items()}
+        return splice(reply, b'"gaps":%b,"trimmed":%b' % (encode(listed), encode(trimmed)))
+
+    def _notes(self, record: Record, asked: dict[str, Any], is_version: bool) -> Iterator[bytes]:
+        """The fields that describe the whole revision of `record`."""
+        rev, _, _, client, *_, mark = record
+        may_be_partial = asked["previous"] and client > 0 and not is_version
+        if may_be_partial and self._reaches_beyond(rev, asked["start"], asked["end"]):
+            yield b'"partial":true'
+        if asked["completes"] and not is_version:
+            yield b'"completes":%b' % encode(completes(self._changes_at(rev, QUEUES, folder_end(QUEUES))))
+        elif asked["completes"] and mark != UNRECORDED:
+            yield b'"completes":%b' % encode(mark == COMPLETES)
 
     def _reaches_beyond(self, rev: int, start: str, end: str | None) -> bool:
         """Whether the revision `rev` has also changed a key outside of the range."""
@@ -405,7 +437,7 @@ class History:
             # Nobody logs the expiry clock while no key expires, so a restart may have set it back by days. An undo
             # would then revive a login that has long ended.
             ends_ms = max(min(ends_ms, self.clock_ms() + old_end - self.wall_ms()), 1)
-        more = ttl_field(ends_ms, self.clock_ms) if ends_ms else b',"leased":true' if old_end else b""
+        more = ttl_field(ends_ms, self.clock_ms) if ends_ms else b',"leased":true' if old_end > 0 else b""
         fields = b'"value":%b,"rev":%d,"created":%d,"version":%d%b' % (value, rev, created, version, more)
         return splice(change, b'"previous":{%b}' % fields)
 
@@ -453,6 +485,11 @@ class History:
                 oldest=oldest,
             )
         return rows
+
+
+def _gap(prefix: str, upto: int) -> dict[str, Any]:
+    exact = {"exact": True} if prefix.endswith(END_OF_KEY) else {}
+    return {"prefix": prefix.removesuffix(END_OF_KEY), "to": upto, **exact}
 
 
 def _limited(records: Iterator[Record]) -> Iterator[Record]:
@@ -521,12 +558,12 @@ def prepare_history(request: dict[str, Any]) -> Command:
     if request.get("op") != "history":
         return ["at", whole(request, "rev", 0), prepare_read(request)]
     limit = whole(request, "limit", 1, HISTORY_LIMIT_MAX, HISTORY_LIMIT)
-    flags = {name: optional(request, name, False) for name in ("reverse", "previous", "versions", "gaps")}
+    flags = {name: optional(request, name, False) for name in ("reverse", "previous", "versions", "gaps", "completes")}
     for name, value in flags.items():
         if type(value) is not bool:
             raise BadRequest(f"`{name}` must be true or false.")
-    last = whole(request, "to", 0) if request.get("to") is not None else None
-    asked = {"from": first_revision(request), "to": last, "limit": limit, **flags}
+    bounds = {name: None if request.get(name) is None else whole(request, name, 0) for name in ("to", "locate")}
+    asked = {"from": first_revision(request), "limit": limit, **bounds, **flags}
     return ["history", {**key_range(request), **asked}]
 
 

@@ -23,7 +23,7 @@ from ddb.errors import CorruptStore, ReadOnly, StartupError
 from ddb.state.history import Extract
 from ddb.state.system_records import Records
 from ddb.state.table import Rows
-from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions, version_gaps
+from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions
 from ddb.storage.disk import pause, remove_database
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.snapshot_file import SnapshotFile
@@ -190,10 +190,7 @@ class Checkpoint:
                 may_check = sqlite3.sqlite_version_info >= (3, 33) and sqlite_versions.exists(connection)
                 if may_check and (damage := sqlite_snapshot.page_damage(connection, path, "versions")):
                     raise sqlite_snapshot.corrupt(path, damage)
-                made = sqlite_versions.write(connection, self._versions)
-                earlier = version_gaps.read(connection, self._file.meta.applied)
-                gaps = version_gaps.merged(earlier, self._versions.gaps, made)
-                version_gaps.write(connection, self.meta.applied, gaps)
+                sqlite_versions.write(connection, self._versions, self._file.meta.applied, self.meta.applied)
         except CorruptStore as error:
             self._file.has_damaged_versions = True
             raise _VersionsDamaged from error

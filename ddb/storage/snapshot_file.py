@@ -398,6 +398,16 @@ class SnapshotFile:
         with errors(self.path):
             return sqlite_versions.newest_from(self._connection, at_ms, start, end)
 
+    def latest_versions(self, key: str) -> list[int]:
+        """See `sqlite_versions.latest`."""
+        with errors(self.path):
+            return sqlite_versions.latest(self._connection, key, self.meta.applied)
+
+    def version_losses(self) -> dict[str, int]:
+        """See `version_gaps.losses`."""
+        with errors(self.path):
+            return sqlite_times.read(self._connection, "losses")[1]
+
     def version_gaps(self) -> dict[str, int]:
         """See `version_gaps.read`."""
         with errors(self.path):

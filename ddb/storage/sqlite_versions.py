@@ -3,21 +3,22 @@
 Older releases ignore the table, and leave it as it is. A row is one change, and ids grow with each key's changes. The
 JSON in `facts` has the fields that no statement needs, including the checksums of the new and the replaced row. `crc`
 covers everything but those two rows. A put of a value with a TTL or lease has the row NOT_KEPT, whose checksum is
-wrong, so 5.8.0 skips it.
+wrong, so 5.8.0 skips it. The JSON ends in one of the MARKS, which older releases take for whitespace.
 
 Invariant: the table is no part of the replicated state. A row whose checksum is wrong is never served.
 """
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from ddb.state.history import NOT_KEPT, VERSIONS_MAX, Record
+from ddb.state.history import COMPLETES, NOT_KEPT, UNRECORDED, VERSIONS_MAX, Record
 from ddb.state.table import CHECKSUM, CREATED, REV, VALUE, Row, checksum
-from ddb.storage import version_gaps
+from ddb.storage import sqlite_times, version_gaps
 from ddb.storage.disk import pause
 from ddb.storage.fair_shares import fitting
 from ddb.storage.sqlite_history import in_statements
@@ -27,6 +28,8 @@ from ddb.strict_json import decode_trusted, encode
 
 VERSION_BYTES: Final = 500  # what a version counts as, besides its key and values; this also limits their number
 LISTED_AT_FIRST: Final = 128  # a read lists this many versions, and then eight times as many at each step
+SHRUNK_AT_ONCE: Final = 40_000  # the table is shrunk in slices of about this many versions, to save memory
+MARKS: Final = {0: b" ", COMPLETES: b"\t"}  # whether a version is the result of a queue's item
 
 SCHEMA: Final = (
     "CREATE TABLE IF NOT EXISTS versions (id INTEGER PRIMARY KEY, key TEXT, rev INT, at INT, size INT, facts TEXT, "
@@ -44,22 +47,26 @@ COMPLETE_HEADERS: Final = (
     "UPDATE versions SET (old_rev, old_value) = "
     "(SELECT rev, value FROM data WHERE data.key = versions.key AND data.crc = old_crc) WHERE id > ? AND old_rev = 0"
 )
-DROP_UNCHANGED: Final = "DELETE FROM versions WHERE id > ? AND value = old_value"  # those that a header has hidden
+# A header may have hidden that a put changed nothing.
+DROP_UNCHANGED: Final = "DELETE FROM versions WHERE id > ? AND value = old_value AND substr(facts, -1) = ' '"
 DROP_SURPLUS: Final = (
     "DELETE FROM versions WHERE id IN (SELECT id FROM (SELECT id, row_number() OVER "
     "(PARTITION BY key ORDER BY id DESC) AS place FROM versions WHERE key IN (SELECT key FROM versions WHERE id > ?)) "
     f"WHERE place > {VERSIONS_MAX})"
 )
 # One result for all rows, because the worker waits for Python's global lock after each result.
-SIZES: Final = "SELECT group_concat(printf('%s %d %d %d', hex(key), rev, id, size)) FROM versions"
+SIZES: Final = "SELECT group_concat(printf('%s %d %d %d', hex(key), rev, id, size)) FROM versions WHERE rev % ? = ?"
+LATEST: Final = "SELECT CAST(rev AS INT) FROM versions WHERE key = ? AND rev <= ? ORDER BY rev"
 
 
 class Update(NamedTuple):
-    """The versions and `gaps` for one checkpoint to add. It drops the versions made up to `expired_ms`, and any beyond
-    `bytes_max`."""
+    """The versions, `gaps` and `losses` for one checkpoint to add. It drops the versions made up to `expired_ms`, and
+    any beyond `bytes_max`."""
 
     records: list[Record]
     gaps: VersionGaps
+    losses: VersionGaps
+    now_ms: int
     expired_ms: int
     bytes_max: int
     purged: tuple[str, str | None] | None = None  # the keys in this range lose all their versions
@@ -78,11 +85,20 @@ def sizes_of(records: list[Record]) -> list[int]:
     ]
 
 
-def write(connection: sqlite3.Connection, update: Update) -> VersionGaps:
-    """Write `update` inside the open transaction, before the changed rows. Returns the gaps that this has made. Raises
-    sqlite3.Error."""
-    if not update.records and not exists(connection):
-        return {}
+def write(connection: sqlite3.Connection, update: Update, before: int, applied: int) -> None:
+    """Write `update` inside the open transaction, ahead of the changed rows. The checkpoint takes the file from the
+    revision `before` to `applied`. Raises sqlite3.Error."""
+    expired, shrunk = _write_table(connection, update) if update.records or exists(connection) else (0, {})
+    gaps = version_gaps.merged(version_gaps.read(connection, before), update.gaps, shrunk, {"": expired})
+    version_gaps.write(connection, applied, gaps)
+    _, earlier = sqlite_times.read(connection, "losses")
+    lost = version_gaps.losses(earlier, update.losses, dict.fromkeys(shrunk, update.now_ms), after_ms=update.expired_ms)
+    if lost != earlier:
+        sqlite_times.write(connection, applied, lost, "losses")
+
+
+def _write_table(connection: sqlite3.Connection, update: Update) -> tuple[int, VersionGaps]:
+    """Returns the last revision that has expired, and the gaps that the lack of space has made."""
     for statement in SCHEMA:
         connection.execute(statement)
     (last_id,) = connection.execute("SELECT coalesce(max(id), 0) FROM versions").fetchone()
@@ -97,31 +113,35 @@ def write(connection: sqlite3.Connection, update: Update) -> VersionGaps:
     if update.purged is not None:
         where, bounds = in_range(*update.purged)
         connection.execute(f"DELETE FROM versions WHERE {where}", bounds)
-    gaps = {"": newest_from(connection, update.expired_ms)}
+    expired = newest_from(connection, update.expired_ms)
     connection.execute("DELETE FROM versions WHERE id IN (SELECT id FROM versions WHERE at <= ?)", (update.expired_ms,))
-    (size,) = connection.execute("SELECT total(size) FROM versions").fetchone()
-    if size > update.bytes_max:
-        _shrink(connection, update.bytes_max * 3 // 4, gaps)  # so that the next checkpoint need not do this again
-    return gaps
+    count, size = connection.execute("SELECT count(*), total(size) FROM versions").fetchone()
+    gaps: VersionGaps = {}
+    slices = math.ceil(count / SHRUNK_AT_ONCE) if size > update.bytes_max else 0
+    for number in range(slices):  # leave a quarter free, so that the next checkpoint need not do this again
+        _shrink(connection, (slices, number), update.bytes_max * 3 // 4 // slices, gaps)
+    return expired, gaps
 
 
-def _shrink(connection: sqlite3.Connection, bytes_max: int, gaps: VersionGaps) -> None:
-    (listing,) = connection.execute(SIZES).fetchone()
+def _shrink(connection: sqlite3.Connection, part: tuple[int, int], bytes_max: int, gaps: VersionGaps) -> None:
+    (listing,) = connection.execute(SIZES, part).fetchone()
+    if not listing:
+        return
     lines = (line.split(" ") for line in listing.split(","))
     rows = sorted((int(rev), int(id), int(size), bytes.fromhex(key).decode("latin-1")) for key, rev, id, size in lines)
     revs, ids, sizes, keys = zip(*rows, strict=True)
 
     def note(dropped: list[int]) -> None:
         names = [keys[position].encode("latin-1").decode(errors="replace") for position in dropped]
-        version_gaps.add(gaps, names, revs[dropped[-1]])
+        version_gaps.add(gaps, version_gaps.covering(names), revs[dropped[-1]])
 
     kept = fitting(keys, sizes, bytes_max, drops_crowds=False, on_dropped=note)
     execute_in(connection, "DELETE FROM versions WHERE id IN", sorted(set(ids) - {ids[position] for position in kept}))
 
 
 def _fields_of(record: Record, size: int) -> tuple[Any, ...]:
-    rev, key, row, client, term, at_ms, user, old, _ = record
-    facts = encode([client, term, user, row and row[CREATED:], old and old[CREATED:]])
+    rev, key, row, client, term, at_ms, user, old, mark = record
+    facts = encode([client, term, user, row and row[CREATED:], old and old[CREATED:]]) + MARKS[mark]
     replaced = (old[CHECKSUM], old[REV], old[VALUE] if old[REV] else None) if old else (None, None, None)
     return key, rev, at_ms, size, facts, _checksum(key.encode(), rev, at_ms, facts), row and row[VALUE], *replaced
 
@@ -131,6 +151,11 @@ def newest_from(connection: sqlite3.Connection, at_ms: int, start: str = "", end
     where, bounds = in_range(start, end)
     sql = f"SELECT coalesce(max(CAST(rev AS INT)), 0) FROM versions WHERE {where} AND at <= ?"
     return int(connection.execute(sql, (*bounds, at_ms)).fetchone()[0]) if exists(connection) else 0
+
+
+def latest(connection: sqlite3.Connection, key: str, upto: int) -> list[int]:
+    """The revisions of the versions of `key` up to `upto`, in order. Raises sqlite3.Error."""
+    return [rev for (rev,) in connection.execute(LATEST, (key, upto))] if exists(connection) else []
 
 
 def read(
@@ -154,7 +179,7 @@ def read(
                 key, rev, at_ms, *_ = fields
                 # Without a stand-in, an earlier write of the same transaction would pass for the last one.
                 if record is None and (type(key), type(rev), type(at_ms)) == (bytes, int, int):
-                    yield rev, key.decode(errors="replace"), NOT_KEPT, 0, 0, at_ms, "", NOT_KEPT, 0
+                    yield rev, key.decode(errors="replace"), NOT_KEPT, 0, 0, at_ms, "", NOT_KEPT, UNRECORDED
         if len(listing) < limit:
             return
         limit *= 8
@@ -168,9 +193,10 @@ def _decoded(fields: tuple[Any, ...]) -> Record | None:
     except TypeError:  # damage has changed the type of a field
         return None
     key = key.decode()
-    client, term, user, new, old = decode_trusted(facts)
+    client, term, user, new, old = decode_trusted(facts.rstrip())
+    mark = next((mark for mark, ending in MARKS.items() if facts.endswith(ending)), UNRECORDED)
     row = new and _intact(key, value, rev, *new)
-    return rev, key, row, client, term, at_ms, user, old and _intact(key, old_value, old_rev, *old), 0
+    return rev, key, row, client, term, at_ms, user, old and _intact(key, old_value, old_rev, *old), mark
 
 
 def _intact(key: str, value: Any, rev: Any, created: int, version: int, crc: int, ends_ms: int) -> Row:

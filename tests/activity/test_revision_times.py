@@ -41,6 +41,13 @@ def test_setting_the_clock_back_causes_no_negative_ages_and_keeps_later_ages_acc
     assert len(times.spans) < 500
 
 
+def test_a_located_revision_is_never_later_than_the_time():
+    times = RevisionTimes([], 0)
+    for rev, at_ms in ((5, 1000), (7, 1100), (10, UNKNOWN), (20, 5000), (30, 2000)):
+        times.note(rev, at_ms)
+    assert [times.revision_before(at_ms, 35) for at_ms in (999, 1050, 1100, 4999, 5000)] == [0, 0, 9, 9, 35]
+
+
 def test_an_unknown_time_gives_a_lower_bound():
     times = RevisionTimes((), START_MS)
     assert str(times.age(5, START_MS + 9000)) == ">9s"

@@ -20,7 +20,7 @@ NAME = 'a/"b"\\🌊'
 VALUE = ['"\\😀\0', 10**30, None, "x" * 4000]
 BALLAST_BYTES = 256 << 10
 ITEMS = 200
-PLAN = {"policy": CheckpointPolicy(retain_bytes=10_000)}  # or dropping the history would make all the room
+PLAN = {"policy": CheckpointPolicy(retain_bytes=10_000, versions_bytes=5000)}  # or dropping these would make the room
 
 
 @pytest.fixture(autouse=True)

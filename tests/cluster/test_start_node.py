@@ -125,7 +125,7 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
         "election_timeout_s": 5.5, "replace_after_s": 6, "checkpoint_every": 7, "retain_bytes": 8, "cache_mib": 9,
         "max_frame_bytes": 2000, "ballast_mib": 10, "join_file": "/code", "insecure": True, "repair": True,
         "accept_outdated": True, "accept_new_address": True, "timeout_s": 1e-9, "join": "secret",
-        "keep_versions_for_s": 0,
+        "keep_versions_for_s": 0, "versions_bytes": 11,
     }  # fmt: skip
     assert {"data_dir", *options} == {*inspect.signature(ddb.start_node).parameters, *Tuning.__annotations__} - {
         "tuning"

@@ -68,6 +68,7 @@ BREAKS = [
     Break("--if-value @FILE", "--if-file FILE"),
     Break('ddb undo 12 --prefix ""', "ddb undo 12"),
     Break('ddb --credentials ""', "DDB_CREDENTIALS= ddb"),
+    Break("--retain-bytes 1000000000", "--retain-bytes 1000000000 --versions-bytes 500000000"),
     Break("--prefix --yes", "--prefix=--yes"),
     Break("true | ddb put KEY --file -", "ddb put KEY ''"),
     Break("ddb scan PREFIX", "ddb export - --prefix PREFIX"),

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from ddb.errors import Compacted, CorruptStore
-from ddb.storage import sqlite_snapshot, version_gaps, versions
+from ddb.storage import bursts, sqlite_snapshot, sqlite_versions, version_gaps, versions
 from ddb.storage.disk import Disk
 from tests.support import stored_state
 from tests.support.changes import KEYS, both, delete, put
@@ -26,6 +26,7 @@ class Db(stored_state.Db):
         super().open()
         self.history.versions = self.store.versions.records
         self.history.version_gaps = self.store.versions.gaps
+        self.history.trimmed = self.store.versions.trimmed
         self.store.versions.policy = self.policy
         self.store.versions.wall_ms = lambda: self.now_ms
         self.machine.on_changes = lambda *taken: self.store.versions.take(
@@ -44,6 +45,11 @@ class Db(stored_state.Db):
 
     def stored_bytes(self):
         return self.sql("SELECT total(size) FROM versions")[0][0]
+
+
+def set_limits(monkeypatch, **limits):
+    for name, value in limits.items():
+        monkeypatch.setattr(bursts, name, value)
 
 
 @pytest.fixture
@@ -166,7 +172,7 @@ def test_gaps_are_bounded_and_name_no_key_outside_of_the_request(db):
     assert len(gaps) <= version_gaps.GAPS_MAX and gaps["config/a"] == 2 and gaps["user/000"] == 3
     assert all(key.startswith(tuple(gaps)) for key in keys) and "" not in gaps
     db.write(put("a"))
-    db.store.versions.add_gap(["secret/x", "secret/y"], 1)
+    db.store.versions.add_gap("secret/", 1)
     db.restart()
     for prefix, expected in (("", ["secret/"]), ("secret/x/", ["secret/x/"]), ("public/", [])):
         reply = db.read(op="history", prefix=prefix, versions=True, gaps=True)
@@ -189,8 +195,8 @@ def test_old_versions_are_hidden_immediately_and_then_deleted(db, versions_s):
 
 
 def test_constant_overwrites_stay_within_the_limits_and_displace_no_setting(tmp_path, monkeypatch):
-    monkeypatch.setattr(versions, "ADDED_BYTES_MAX", 200_000)
-    db = Db(tmp_path / "store.db", retain_entries=0, retain_bytes=1_000_000)
+    set_limits(monkeypatch, ADDED_BYTES_MAX=200_000, RESERVE_BYTES=0, BULK_BYTES_MAX=0)
+    db = Db(tmp_path / "store.db", retain_entries=0, versions_bytes=500_000)
     with db.store:
         db.write(put("config/python", "3.11"))
         for number in range(40):
@@ -207,18 +213,84 @@ def test_constant_overwrites_stay_within_the_limits_and_displace_no_setting(tmp_
 
 @pytest.mark.parametrize("id", ["{}", "{:032x}"])
 def test_a_flood_is_dropped_on_arrival_but_only_for_a_while(db, monkeypatch, id):
-    monkeypatch.setattr(versions, "ADDED_BYTES_MAX", 1_000_000)
+    set_limits(monkeypatch, ADDED_BYTES_MAX=1_000_000, RESERVE_BYTES=0, BULK_BYTES_MAX=0)
     db.write(both(*(put(f"(a.{id.format(n)}\\") for n in range(9000))))
     others = ["(a.7\\/", "(a.b\\", "(ax7\\"]
-    db.write(both(*map(put, ["(a.7\\", *others])))
+    db.write(both(*(put(key, "new") for key in ["(a.7\\", *others])))
     assert [change["key"] for change in db.versions(**{"from": 2})] == others
     monkeypatch.setattr(versions, "FLOOD_MS", -1)
     db.write(put("(a.7\\", "edited"))
     assert db.values("(a.7\\")[-1] == "edited"
 
 
+def rewrite(db, value, folder="tenant/", keys_at_once=10):
+    """Write a burst of 200 keys, or 100 KB of versions, with a checkpoint whenever one is due. Returns their number."""
+    checkpoints = 0
+    for first in range(0, 200, keys_at_once):
+        db.write(both(*(put(f"{folder}{first + n}", value) for n in range(keys_at_once))))
+        if db.store.versions.has_burst:
+            db.checkpoint()
+            checkpoints += 1
+    return checkpoints
+
+
+def test_bursts_get_checkpoints_until_the_reserve_is_used_up_and_again_after_a_rest(tmp_path, monkeypatch):
+    set_limits(monkeypatch, ADDED_BYTES_MAX=20_000, RESERVE_BYTES=250_000, REFILL_BYTES_PER_S=1000)
+    db = Db(tmp_path / "store.db", retain_entries=0)
+    db.now_ms = DAY_MS
+    assert rewrite(db, 1) and rewrite(db, 2) and db.values("tenant/0") == db.values("tenant/199") == [1, 2]
+    assert db.store.versions.losses() == {}
+    assert [rewrite(db, 3, f"load/{round}/") for round in range(6)][2:] == [0] * 4
+    db.now_ms += 300_000
+    assert rewrite(db, 4) and db.values("tenant/0") == db.values("tenant/199") == [1, 2, 4]
+    db.restart()
+    losses = db.store.versions.losses()
+    assert set(losses.values()) == {DAY_MS} and all(folder.startswith("load/") for folder in losses)
+    db.now_ms += 30 * DAY_MS
+    assert db.store.versions.losses() == {}
+    db.store.close()
+
+
+def test_bulk_writes_get_their_allowance_again_only_after_a_pause(tmp_path, monkeypatch):
+    set_limits(monkeypatch, ADDED_BYTES_MAX=20_000, RESERVE_BYTES=0, BULK_BYTES_MAX=150_000)
+    db = Db(tmp_path / "store.db", retain_entries=0)
+    with db.store:
+        assert [rewrite(db, value, keys_at_once=200) for value in range(4)] == [1, 0, 0, 0]
+        monkeypatch.setattr(bursts, "PAUSE_MS", 0)
+        assert [rewrite(db, value, "next/", keys_at_once=200) for value in range(10)] == [1] * 10
+        assert db.values("next/0") == [*range(10)]
+
+
+def test_a_gap_of_one_key_covers_no_longer_key_but_an_older_release_still_sees_it(db):
+    db.write(put("a"))
+    db.write(put("a"))
+    for gap, rev in (("tenant/1\0", 2), ("both", 1), ("both\0", 2)):
+        db.store.versions.add_gap(gap, rev)
+    for _ in range(2):
+        db.restart()
+        for which, expected in (
+            ({"prefix": "tenant/12/"}, []),
+            ({"key": "tenant/12"}, []),
+            ({"key": "tenant/1"}, [{"prefix": "tenant/1", "to": 2}]),
+            ({"prefix": "tenant/1"}, [{"prefix": "tenant/1", "to": 2, "exact": True}]),
+            ({"prefix": "both/"}, [{"prefix": "both/", "to": 2}]),
+        ):
+            assert db.read(op="history", versions=True, gaps=True, **which)["gaps"] == expected
+    assert '"tenant/1":2' in db.sql("SELECT value FROM gaps")[0][0]
+
+
+def test_the_node_names_the_keys_whose_earlier_versions_it_may_have_trimmed(db):
+    for number in range(14):
+        db.write(both(put("hot", number), put("warm", min(number, 8))))
+        if number in (3, 11):
+            db.checkpoint()
+    assert db.read(op="history", versions=True, gaps=True)["trimmed"] == {"hot": 5}
+
+
+@pytest.mark.parametrize("slice_rows", [300, 40_000])
 @pytest.mark.parametrize("cause", ["lower limit", "full disk"])
-def test_the_stored_versions_shrink_with_their_space(db, cause):
+def test_the_stored_versions_shrink_with_their_space(db, cause, slice_rows, monkeypatch):
+    monkeypatch.setattr(sqlite_versions, "SHRUNK_AT_ONCE", slice_rows)
     db.write(put("config/python", "3.11"))
     db.write(both(*(put(f"user/{n}") for n in range(1000))))
     db.checkpoint()
@@ -226,9 +298,10 @@ def test_the_stored_versions_shrink_with_their_space(db, cause):
     if cause == "full disk":
         db.store.disk.free_bytes = lambda directory: 500_000
     else:
-        db.store.versions.policy = replace(db.policy, retain_bytes=2 * versions.BYTES_MIN)
+        db.store.versions.policy = replace(db.policy, versions_bytes=versions.BYTES_MIN)
     db.checkpoint()
     assert db.stored_bytes() <= versions.BYTES_MIN and db.values("config/python") == ["3.11"]
+    assert list(db.store.versions.losses()) == ["user/"]
 
 
 # --- damage -------------------------------------------------------------------------------------------------------
@@ -281,7 +354,7 @@ def test_a_destroyed_page_of_the_versions_costs_no_key(db, seed, is_verified, mo
     assert all(change["value"] == keys[change["key"]] for change in db.versions() if change["event"] == "put")
     assert db.store.versions.need_checkpoint() or not is_verified
     keys["new"] = "x" * 3_000_000
-    db.store.versions.policy = replace(db.policy, retain_bytes=100_000)
+    db.store.versions.policy = replace(db.policy, versions_bytes=50_000)
     db.write(put("new", keys["new"]))
     db.checkpoint()
     db.store.verify()

@@ -112,6 +112,27 @@ def recent_outages(views: Sequence[View]) -> list[dict[str, Any]]:
     return []
 
 
+def lost_versions(views: Sequence[View]) -> Iterator[str]:
+    """Name the folders in which members have dropped versions that had not expired."""
+    members: dict[str, list[str]] = {}
+    latest_ms = 0
+    for view in views:
+        for folder, at_ms in (view.status or {}).get("lost_versions", {}).items():
+            members.setdefault(folder, []).append(view.name)
+            latest_ms = max(latest_ms, at_ms)
+    if members:
+        folders = ", ".join(
+            f"{repr(folder) if folder else 'any folder'} (on {', '.join(its)})"
+            for folder, its in sorted(members.items())
+        )
+        yield (
+            f"Earlier versions of keys were dropped in {folders}, most recently at "
+            f"{time.strftime('%Y-%m-%d %H:%M %Z', time.localtime(latest_ms / 1000))}, so `ddb undo` may not reach back "
+            "that far. If the writes came as a sustained flood, rely on backups. Otherwise, free disk space or raise "
+            "--versions-bytes."
+        )
+
+
 def samples(text: str) -> dict[str, float]:
     """Parse the output of `GET /metrics`. Returns each value under the metric's name with its labels."""
     return {name: float(value) for name, value in _SAMPLE.findall(text)}

@@ -29,7 +29,7 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
 
     The checks cover quorum, data consistency, versions, clocks, disks, the last backup, access control, and
     connections between members. Outages in the last 24 hours, failed or long-running queue items, queues without
-    workers, and overdue jobs are also reported, but don't affect the exit code.
+    workers, overdue jobs, and folders that have lost versions early are also reported, but don't affect the exit code.
 
     Each member also checks its snapshot for damage. If that takes over a second, `ddb status` reports any damage later.
     """
@@ -40,12 +40,13 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     found = checks.examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
     stuck, warning = _stuck_work(client, advice.program(args)) if cluster_status.leader_of(views) else ([], "")
+    losses = [("lost_versions", message) for message in checks.lost_versions(views)]
     outages = checks.recent_outages(views)
     damage, scrubbing = checks.scrub(views)  # last, because a damaged leader resigns, and a damaged lone node stops
     found += [("warnings", message) for message in damage if ("warnings", message) not in found]
     if args.json:
         findings = [{"check": check, "message": message} for check, message in found]
-        work = [{"check": check, "message": message} for check, message in stuck]
+        work = [{"check": check, "message": message} for check, message in [*stuck, *losses]]
         report = {"ok": not found, "members": len(views), "survives": survives, "findings": findings, "work": work}
         report |= {"outages": outages} if outages else {}
         say_json(report | partial(warning) | ({"scrubbing": scrubbing} if scrubbing else {}))
@@ -57,7 +58,7 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         if warning:
             say(warning)
         # The verdict, or else a finding, comes last, where scripts look for it with `tail -1`.
-        for check, message in [*found, *stuck]:
+        for check, message in [*losses, *found, *stuck]:
             say(f"{check}: {safe_command(sys.stdout, runnable(sys.stdout, message))}")
         if not found and any(view.is_hidden for view in views):
             checked = ", ".join(view.name for view in views if view.status)
