@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import difflib
 import json
 import math
 import os
@@ -47,6 +46,8 @@ from ddb.tools.cli.console import (
     show_table,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, as_variables, sheet_for
+from ddb.tools.cli.keys.line_diff import hunks
+from ddb.tools.cli.keys.untyped import kind_of
 
 PAGE_CHANGES: Final = 1000
 SHOWN_CHANGES: Final = 100  # a terminal shows this many without --limit
@@ -278,11 +279,21 @@ def _show_diffs(changes: Sequence[dict[str, Any]]) -> None:
     for change in changes:
         about = [_clock(change["at"]) if "at" in change else "", change["event"], one_key(change["key"])]
         say_verbatim("  ".join(filter(None, [f"revision {change['rev']}", *about, change.get("user")])))
-        if "value" not in change and change["event"] == "put":
-            say_verbatim(NO_VALUE)
-        else:
-            lines = list(difflib.unified_diff(_lines(change.get("previous")), _lines(change), lineterm=""))
-            say_verbatim("\n".join(lines[2:]) or "(no difference)")  # the first two lines would name the files
+        say_verbatim("\n".join(_difference(change.get("previous") or {}, change)))
+
+
+def _difference(old: dict[str, Any], change: dict[str, Any]) -> list[str]:
+    """The lines that show what `change` has done to the state `old`."""
+    if "value" not in change and change["event"] == "put":
+        return [NO_VALUE]
+    lines = list(hunks(_lines(old), _lines(change)))
+    if "value" not in old or "value" not in change:
+        return lines or ["(the deleted value is not kept)"]
+    before, after = old["value"], change["value"]
+    if kind_of(before) != kind_of(after):
+        return [f"(type changed from {kind_of(before)} to {kind_of(after)})", *lines]
+    # Different values can have the same lines: a line that was quoted looks like one that has quotes of its own.
+    return lines or list(hunks([printable_json(before)], [printable_json(after)])) or ["(no difference)"]
 
 
 def _lines(state: dict[str, Any] | None) -> list[str]:
