@@ -1,26 +1,31 @@
-"""Reconstructs the state of keys at a past revision R from one node's history and versions.
+"""Asks the nodes about the past of a key or a folder, for `ddb undo`, `ddb revert` and `ddb get --rev`.
 
-A change shows the value that it replaced, and the revision that wrote that value. So the first change after R proves
-what the key was, if that value dates from R or earlier. The current value proves the same if no change is listed.
+A change shows the value that it replaced, and the revision that wrote that value. So the first change after a revision
+R proves what the key was, if that value dates from R or earlier. The current value proves the same if no change is
+listed.
 
-Anything else needs a *complete* list: one that has no gap after R (docs/protocol-watches.md). Such a list only lacks
-the writes that changed nothing, and the values with a TTL or lease.
+Anything else needs a *complete* list: one for which the node reports no gap after R (docs/protocol-watches.md). Such a
+list only lacks the writes that changed nothing, and the values with a TTL or lease.
 """
 
 from __future__ import annotations
 
 import argparse
 import enum
-from collections import Counter
-from typing import Any
+import math
+import time
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
-from ddb import strict_json
 from ddb.client.bare import Sender
+from ddb.client.generated.client import Client
 from ddb.errors import Compacted, Forbidden
 from ddb.protocol.recipe_lines import ROOT
-from ddb.state.history import VERSIONS_MAX
+from ddb.state.history import END_OF_KEY
 from ddb.tools.cli import calls
 from ddb.tools.cli.advice import command_line
+from ddb.tools.cli.console import UsageError
+from ddb.tools.cli.keys.leased_keys import leased_among
 
 Item = dict[str, Any]
 
@@ -33,77 +38,119 @@ class Unknown(enum.Enum):
     NOT_PERMANENT = "The key didn't exist then, unless it had a TTL or a lease; such values aren't kept."
 
 
-class Past:
-    """The changes that `client` lists after `rev`, for the `key` or the `prefix` in `which`. `now` has the current
-    items, and must have been read first. `gaps` has the prefixes whose keys may lack versions after `rev`. The
-    history has every change after the revision `floor`."""
+class When(NamedTuple):
+    """The revisions from `first` to `last`. With `at_ms`, it is that time instead, and `first` is no later."""
 
-    def __init__(self, client: Sender, which: dict[str, Any], rev: int, now: dict[str, Item]) -> None:
+    first: int
+    last: int
+    at_ms: int | None = None
+
+
+class Past:
+    """What `member` knows of the `key` or the `prefix` in `which`, from `when` on. `now` has the current items, and
+    must have been read first. The history has every change after the revision `floor`.
+
+    R is `first`. If `when` is a time, R is somewhere from `first` to `last`, and no change after `first` is listed.
+    """
+
+    def __init__(self, member: Sender, which: dict[str, Any], when: When, now: dict[str, Item]) -> None:
         self.now = now
-        self.next: dict[str, Item] = {}  # each key's first change after `rev`
-        self.written: dict[str, list[Item]] = {}  # each key's changes at `rev`
-        self.gaps: set[str] = set()
-        self._rev = rev
-        # For each key, an upper bound on its versions after `rev`. Those that are listed may have displaced others.
-        self._counts = Counter(key for key, item in now.items() if "leased" in item)
+        self.first = when.first
+        self.last = when.last if when.at_ms is None else math.inf
+        self.during: dict[str, list[Item]] = {}  # each key's changes from `first` to `last`
+        self.later: dict[str, list[Item]] = {}  # each key's first two changes after those, and its latest
+        self.gaps: dict[str, int] = {}  # as in storage/version_gaps.py
+        self._trimmed: dict[str, float] = {}
+        self._at_ms = when.at_ms
         key = which.get("key")
-        request = {"op": "history", **which, "from": rev, "previous": True, "versions": True, "gaps": True}
-        for page in calls.pages(client.call, {**request, "limit": 1000 if key is None else 20}):
+        request = {"op": "history", **which, "from": when.first, "previous": True, "versions": True, "gaps": True}
+        asked_at = time.monotonic()
+        for page in calls.pages(member.call, {**request, "limit": 1000 if key is None else 20}):
             self.floor = page["oldest"] - 1
-            self.gaps.update(gap["prefix"] for gap in page["gaps"] if gap["to"] > rev)
+            for gap in page["gaps"]:
+                prefix = gap["prefix"] + END_OF_KEY * gap.get("exact", False)
+                self.gaps[prefix] = max(gap["to"], self.gaps.get(prefix, 0))
+            # A node that doesn't say which keys it has trimmed proves nothing about that.
+            self._trimmed |= page.get("trimmed", {change["key"]: self.floor for change in page["changes"]})
             for change in page["changes"]:
-                self._note(change)
-            if key in self.next and (self._has_held(self._old(key)) or self._counts[key] >= VERSIONS_MAX):
+                self._note({**change, "asked_at": asked_at})
+            if key in self.later:
                 break
+            asked_at = time.monotonic()
 
     def _note(self, change: Item) -> None:
-        key = change["key"]
-        if change["rev"] == self._rev:
-            self.written.setdefault(key, []).append(change)
-            return
-        self.next.setdefault(key, change)
-        old = change.get("previous") or {}
-        values = [
-            strict_json.encode(item["value"]) for item in (old, change) if "value" in item and _is_permanent(item)
-        ]
-        is_unchanged = len(values) == 2 and values[0] == values[1]
-        # A put that only added a lease looks unchanged, so it is counted when the lease shows.
-        self._counts[key] += (not is_unchanged) + ("leased" in old)
+        key, rev = change["key"], change["rev"]
+        if self._at_ms is not None:
+            if change["at"] > self._at_ms:
+                self.last = min(self.last, rev - 1)
+            elif self.later:
+                raise UsageError(
+                    f"The cluster's clock was set back across that time, at revision {rev}. Give a revision."
+                )
+            else:
+                self.first = rev
+                return
+        if rev <= self.last:
+            self.during.setdefault(key, []).append(change)
+        else:
+            self.later[key] = [*self.later.get(key, [])[:2], change]
+
+    def may_lack(self, key: str, after: int) -> bool:
+        """Whether versions of `key` from later than the revision `after` may be missing."""
+        ended = key + END_OF_KEY
+        is_in_gap = any(upto > after and ended.startswith(prefix) for prefix, upto in self.gaps.items())
+        return is_in_gap or self._trimmed.get(key, 0) > after or key.startswith(ROOT)
+
+    def changed(self, after: int) -> tuple[list[str], list[str]]:
+        """The keys that may have changed after the revision `after`, and the prefixes in which others may have been
+        deleted. Both are sorted, and leave out the keys of recipes."""
+        gaps = [prefix for prefix, upto in self.gaps.items() if upto > after]
+        keys = {gap[:-1] for gap in gaps if gap.endswith(END_OF_KEY) and gap[:-1] not in self.now}
+        keys |= {key for key, item in self.now.items() if item["rev"] > after} | self.later.keys()
+        keys |= {key for key, changes in self.during.items() if changes[-1]["rev"] > after}
+        prefixes = sorted(gap for gap in gaps if not gap.endswith(END_OF_KEY))
+        return sorted(key for key in keys if not key.startswith(ROOT)), prefixes
 
     def state(self, key: str) -> Item | Unknown | None:
         """The item that `key` had at R, or None if it did not exist. An item has no `rev` and `version` if writes that
         changed nothing have hidden them."""
-        old = self._old(key)
-        if self._has_held(old):
+        following: Item = self.later[key][0] if key in self.later else {"previous": self.now.get(key)}
+        old: Item | None = following.get("previous", {})  # empty if the node has not kept it
+        if old and old["rev"] <= self.first:
             return old
-        if key in self.written:
-            last = self.written[key][-1]
+        if key in self.during:
+            last = self.during[key][-1]
             return None if last["event"] == "delete" else last if "value" in last else Unknown.TEMPORARY
-        if self._rev >= self.floor and old is None:
+        if self.first >= self.floor and old is None:
             return None
-        if self._counts[key] >= VERSIONS_MAX or key.startswith((ROOT, *self.gaps)):
+        if self.may_lack(key, self.first):
             return Unknown.UNPROVED
-        if old is None or (old or self.next[key]).get("created", 0) > self._rev:
+        if old is None or (old or following).get("created", 0) > self.last:
             return Unknown.NOT_PERMANENT
-        if old and _is_permanent(old):
+        if old and is_permanent(old):
             return {"value": old["value"], "created": old["created"]}
         return Unknown.UNPROVED
 
-    def _old(self, key: str) -> Item | None:
-        """What `key` was before its first listed change after R. The item is empty if the node has not kept that."""
-        old: Item | None = self.next[key].get("previous", {}) if key in self.next else self.now.get(key)
-        return old
 
-    def _has_held(self, item: Item | None) -> bool:
-        return bool(item and item["rev"] <= self._rev)
-
-
-def _is_permanent(item: Item) -> bool:
+def is_permanent(item: Item) -> bool:
+    """Whether `item` has neither a TTL nor a lease."""
     return "ttl" not in item and "leased" not in item
 
 
-def of_key(client: Sender, args: argparse.Namespace, key: str, rev: int, reading: dict[str, Any]) -> Past:
-    """The past of `key`, from the first member that can tell what it was at `rev`."""
+def of_folder(client: Client, args: argparse.Namespace, which: dict[str, Any], when: When) -> Iterator[Past]:
+    """Yield the past of the `prefix` in `which`. If the caller wants more, ask the other members."""
+    now: dict[str, Item] = {}
+    for page in calls.pages(client.call, {"op": "scan", "prefix": which["prefix"]}):
+        if when.last > page["rev"]:
+            raise UsageError(f"There is no revision {when.last} yet; the latest is {page['rev']}.")
+        now |= {one["key"]: one if one["rev"] >= when.first else {"rev": one["rev"]} for one in page["items"]}
+    for key in leased_among(client, [key for key, item in now.items() if "value" in item]):
+        now[key]["leased"] = True
+    return calls.from_each_member(client, args, lambda member: Past(member, which, when, now))
+
+
+def of_key(client: Sender, args: argparse.Namespace, key: str, when: When, reading: dict[str, Any]) -> Past:
+    """The past of `key`, from the first member that can tell what it was."""
     now = client.call({"op": "get", "key": key, **reading})
     try:
         if now["found"] and client.call({"op": "lease_list", "key": key})["leases"]:
@@ -111,7 +158,7 @@ def of_key(client: Sender, args: argparse.Namespace, key: str, rev: int, reading
     except Forbidden:  # the lease is another user's
         now["leased"] = True
     which, items = {"key": key, **reading}, {key: now} if now["found"] else {}
-    for past in calls.from_each_member(client, args, lambda member: Past(member, which, rev, items)):
+    for past in calls.from_each_member(client, args, lambda member: Past(member, which, when, items)):
         if past.state(key) is not Unknown.UNPROVED:
             break
     return past
@@ -119,7 +166,7 @@ def of_key(client: Sender, args: argparse.Namespace, key: str, rev: int, reading
 
 def get(client: Sender, args: argparse.Namespace, key: str, reading: dict[str, Any], error: Compacted) -> Item:
     """The reply to a `get` at `args.rev`, for which the history alone has failed with `error`."""
-    old = of_key(client, args, key, args.rev, reading).state(key)
+    old = of_key(client, args, key, When(args.rev, args.rev), reading).state(key)
     if isinstance(old, Unknown):
         raise Compacted(f"{error.message} {old.value} `{command_line(args, 'history', [key])}` lists its versions.")
     fields = old or {"value": None, "rev": 0, "created": 0, "version": 0}

@@ -56,8 +56,8 @@ def purge(client: Client, args: argparse.Namespace) -> int:
     if staying := ", ".join(repr(item["key"]) for item in now["items"]) + " and more" * now["more"]:
         complain(f"The current value of {staying} stays. If that is the secret, overwrite or delete it first.")
     complain(
-        f"This drops the history of all keys up to the last change of {name}. `ddb undo` and watches can't go back "
-        "before that any more, but other keys keep their versions."
+        f"This drops the history of all keys up to the last change of {name}. Watches can't go back before that any "
+        "more, but other keys keep their versions, from which `ddb undo --prefix` works."
     )
     if not confirm(args, f"Erase the earlier values of {name} permanently?"):
         say("Nothing was changed.")

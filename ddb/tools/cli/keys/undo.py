@@ -1,6 +1,7 @@
 """`ddb undo`: put keys back as they were before some revisions. undo_plan.py decides what to do with each key.
 
-The server knows nothing of undoing. This command reads the history, and sends ordinary transactions.
+The server knows nothing of undoing. This command reads the history, or else the versions (past_plan.py), and sends
+ordinary transactions.
 
 Invariants:
 - Each write has the condition that its key is still as the history showed it.
@@ -19,7 +20,7 @@ import re
 import sys
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -30,6 +31,7 @@ from ddb.client.generated.client import Client
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
 from ddb.protocol.commands import OPERATIONS_MAX, WHOLE_MAX
 from ddb.protocol.queue_keys import QUEUES
+from ddb.protocol.recipe_lines import ROOT
 from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
 from ddb.tools.cli.advice import command_line, option
 from ddb.tools.cli.arguments import Argument, command, utf8
@@ -49,17 +51,19 @@ from ddb.tools.cli.console import (
     show_rows,
     show_table,
 )
+from ddb.tools.cli.keys import past, past_plan
 from ddb.tools.cli.keys.changes import history_pages
 from ddb.tools.cli.keys.leased_keys import leased_among
 from ddb.tools.cli.keys.queue_items import is_delayed, require_upgraded
 from ddb.tools.cli.keys.undo_plan import (
     BACK,
     CHANGED,
+    COMPLETED,
     EXPIRED,
     GAP,
     HELD,
     REMEMBERED,
-    UNPROVED,
+    UNKNOWN,
     UNSURE,
     Change,
     Reversal,
@@ -69,14 +73,15 @@ from ddb.tools.cli.keys.undo_plan import (
 )
 from ddb.tools.cli.progress import Progress, weight
 from ddb.util.plural import plural
-from ddb.util.prefix import common_prefix
+from ddb.util.prefix import common_prefix, folder_of
 
 STEP_BYTES: Final = 8 << 20
 LATE_S: Final = 1.0  # if a step takes longer, its keys that expire get their time again
+FOLDERS_MAX: Final = 5
 SHOWN_MAX: Final = 20  # a person sees this many keys; --dry-run and --json show all
 SYNTAX: Final = "Specify a revision like 12, a range like 12-40, or a list like 12,15-17."
 FROM_BACKUP: Final = "`ddb import BACKUP --prefix PREFIX --dry-run` shows what you could restore from a backup."
-REFUSALS: Final = (CHANGED, UNPROVED, GAP)  # keys with these reasons stop the undo, unless the user skips them
+REFUSALS: Final = (CHANGED, *UNKNOWN)  # keys with these reasons stop the undo, unless the user skips them
 
 
 def _revisions(text: str) -> list[range]:
@@ -91,7 +96,7 @@ def _revisions(text: str) -> list[range]:
     return found
 
 
-def _written(revisions: Iterable[int]) -> str:
+def written_as_list(revisions: Iterable[int]) -> str:
     """Write ascending `revisions` as `_revisions` reads them."""
     runs: list[list[int]] = []
     for rev in revisions:
@@ -106,11 +111,12 @@ def _written(revisions: Iterable[int]) -> str:
     Argument("REVISIONS", "a revision (12), inclusive range (12-40) or list (12,15-17)", _revisions),
     Argument("--prefix PREFIX", "only keys with this prefix", utf8, ""),
     Argument("--skip-changed", "skip keys that were modified later"),
+    Argument("--skip-unknown", "skip keys whose earlier state can't be proved"),
     Argument("--dry-run", "list all changes without applying them"),
     YES,
     examples=("ddb undo 12", "ddb undo 12-40 --prefix config/ --dry-run", "ddb undo 12,15 --yes"),
     timeout_s=30.0,
-    exit_codes="3 if there is nothing to undo, 4 if keys were modified later",
+    exit_codes="3 if there is nothing to undo, 4 if keys were modified later or are unknown",
     too_many=SYNTAX,
 )
 def undo(client: Client, args: argparse.Namespace) -> int:
@@ -119,30 +125,58 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     Find the revisions with `ddb history`. ddb previews the undo and asks for confirmation. If a key has been modified
     since, nothing is changed. An undo can itself be undone.
 
+    Revisions that have left the history need --prefix, and are undone from the keys' versions. If those can't prove
+    what the revisions did to some keys, ddb names the keys and changes nothing.
+
     Locks and leased keys are skipped, and for queues and other recipes, only deletions are reverted. An undo larger
     than 10,000 keys or 8 MiB runs in steps; if interrupted, rerun the command. See docs/undo.md.
     """
     try:
         reversals = _read_plan(client, args.revisions, args.prefix)
     except Compacted:
-        raise Compacted(_other_ways(client, args)) from None
+        reversals = _plan_from_versions(client, args)
+    if not reversals:
+        which = f"Revision {args.revisions[0][0]}" if sum(map(len, args.revisions)) == 1 else "These revisions"
+        keys = f"key that begins with {args.prefix!r}" if args.prefix else "key"
+        raise NotFound(f"{which} changed no {keys}. `ddb history --reverse` shows the latest changes.")
     return carry_out(client, reversals, args)
 
 
+def _ends(revisions: Sequence[range]) -> tuple[int, int]:
+    return min(some[0] for some in revisions), max(some[-1] for some in revisions)
+
+
+def _plan_from_versions(client: Client, args: argparse.Namespace) -> list[Reversal]:
+    """Plan the undo of revisions that the history has dropped. Raises Compacted if the prefix doesn't allow that."""
+    first, last = _ends(args.revisions)
+    has_recipes = ROOT.startswith(args.prefix)  # nothing proves what happened to their keys
+    if args.prefix.startswith(ROOT) or (has_recipes and not args.skip_unknown):
+        raise Compacted(f"The history no longer has revision {first}. {_other_ways(client, args)} {FROM_BACKUP}")
+    pasts = past.of_folder(client, args, {"prefix": args.prefix, "completes": True}, past.When(first, last))
+    _, reversals = past_plan.best(pasts, lambda one: past_plan.undoing(one, args.revisions))
+    return [*reversals, Reversal(ROOT, None, reason=GAP)] if has_recipes else reversals
+
+
 def _other_ways(client: Client, args: argparse.Namespace) -> str:
-    """The message for revisions that the history has dropped. The versions tell which folder they changed."""
-    first, last = min(some[0] for some in args.revisions), max(some[-1] for some in args.revisions)
-    keys = []
+    """Name the commands that undo from the versions, which tell what folders the revisions have changed."""
+    if args.prefix.startswith(ROOT):
+        return f"Keys under {ROOT} have no versions, so it can't be undone."
+    first, last = _ends(args.revisions)
+    folders = defaultdict(list)
     with contextlib.suppress(DdbError):
         for page in history_pages(client, {"prefix": args.prefix, "from": first, "to": last, "versions": True}):
-            keys += [change["key"] for change in page["changes"]]
-    folder = args.prefix or "".join(common_prefix(keys).rpartition("/")[:2]) or "PREFIX"
-    revert = command_line(args, "revert", [], [*option("--prefix", folder), "--to", str(first - 1)])
-    return (
-        f"The history no longer has revision {first}, so it can't be undone. {FROM_BACKUP} Without a backup, "
-        f"`{revert}` puts the folder back as it was, which also reverts its later changes. "
-        "For a single key, see `ddb history KEY`."
-    )
+            for change in page["changes"]:
+                if any(change["rev"] in some for some in args.revisions) and not change["key"].startswith(ROOT):
+                    folders["".join(change["key"].partition("/")[:2])].append(change["key"])
+    prefixes = [folder_of(common_prefix(keys)) or top for top, keys in sorted(folders.items())]
+    if len(prefixes) > FOLDERS_MAX:
+        prefixes = [common_prefix(prefixes)]
+    revisions = ",".join(f"{some[0]}-{some[-1]}" if len(some) > 1 else str(some[0]) for some in args.revisions)
+    if not prefixes or any(map(ROOT.startswith, prefixes)):
+        command = command_line(args, "undo", [revisions], [*option("--prefix", args.prefix), "--skip-unknown"])
+        return f"`{command}` undoes it for all keys whose versions allow that. Keys under {ROOT} have none."
+    commands = [f"`{command_line(args, 'undo', [revisions], option('--prefix', prefix))}`" for prefix in prefixes]
+    return f"To undo it from the keys' versions, name their folder: {' and '.join(commands)}."
 
 
 def carry_out(client: Client, reversals: Sequence[Reversal], args: argparse.Namespace) -> int:
@@ -165,20 +199,15 @@ def carry_out(client: Client, reversals: Sequence[Reversal], args: argparse.Name
 
 
 def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[Reversal]:
-    """Plan the undo of `revisions` for the keys with `prefix`. Raises a DdbError if they have changed no such key, or
-    if the history can't tell."""
-    first, last = min(some[0] for some in revisions), max(some[-1] for some in revisions)
+    """Plan the undo of `revisions` for the keys with `prefix`. Raises a DdbError if the history can't tell."""
+    first, last = _ends(revisions)
     try:
         chosen, latest = _changes_with_previous(client, prefix, first, last)
         later = _changes(client, _with_other_folders(client, prefix), last + 1, latest)
         require_upgraded(client)
-        reversals = plan(itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last))
+        reversals = plan(itertools.chain(chosen, later), revisions, _staying(client, prefix, chosen, first, last))
     except Forbidden as error:
         raise Forbidden(f"{error.message} To undo changes to your own keys, name them with --prefix.") from None
-    if not reversals:
-        which = f"Revision {first}" if first == last else "These revisions"
-        keys = f"key that begins with {prefix!r}" if prefix else "key"
-        raise NotFound(f"{which} changed no {keys}. `ddb history --reverse` shows the latest changes.")
     # The history does not tell whether a put had a lease. A key that gets one after this look fails its condition.
     leased = leased_among(client, [one.key for one in reversals if one.rev and one.reason in ("", CHANGED)])
     for one in reversals:
@@ -214,12 +243,16 @@ def _changes(client: Client, prefix: str, first: int, last: int) -> Iterator[Cha
         yield from page["changes"]
 
 
-def _staying(client: Client, chosen: Sequence[Change], first: int, last: int) -> dict[int, str]:
+def _staying(client: Client, prefix: str, chosen: Sequence[Change], first: int, last: int) -> dict[int, str]:
     """Find the revisions that have completed an item. With --prefix, the `chosen` changes show only its results."""
     try:
         return completions(_changes(client, QUEUES, first, last))
     except Forbidden:
-        return {change["rev"]: UNSURE for change in chosen if "partial" in change} | completions(chosen)
+        pages = history_pages(client, {"prefix": prefix, "from": first, "to": last, "completes": True})
+        told = {one["rev"]: one["completes"] for page in pages for one in page["changes"] if "completes" in one}
+        # A node of 5.9.0 doesn't tell.
+        unsure = {change["rev"]: UNSURE for change in chosen if "partial" in change and change["rev"] not in told}
+        return unsure | {rev: COMPLETED for rev, completes in told.items() if completes} | completions(chosen)
 
 
 def _is_refused(reversals: Iterable[Reversal], args: argparse.Namespace) -> bool:
@@ -230,7 +263,7 @@ def _missing_flags(reversals: Iterable[Reversal], args: argparse.Namespace) -> l
     """The flags with which the user has yet to agree that the refused keys are skipped."""
     reasons = {one.reason for one in reversals}
     changed = ["--skip-changed"] if CHANGED in reasons and not args.skip_changed else []
-    return changed + (["--skip-unknown"] if reasons & {UNPROVED, GAP} and not args.skip_unknown else [])
+    return changed + (["--skip-unknown"] if reasons.intersection(UNKNOWN) and not args.skip_unknown else [])
 
 
 # --------------------------------------------------------------------- show
@@ -289,14 +322,16 @@ def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse
     if args.json:
         say_json({"ok": code == OK, "revisions": made, "changes": [_described(one) for one in reversals]})
     elif made and not is_refused:
-        say(f"{_counted(wanted)} at revision{'s' * (len(made) > 1)} {_written(made)}")
+        say(f"{_counted(wanted)} at revision{'s' * (len(made) > 1)} {written_as_list(made)}")
     if is_refused:
-        done = f"The undo stopped after writing revision {_written(made)}." if made else "Nothing was changed."
+        done = f"The undo stopped after writing revision {written_as_list(made)}." if made else "Nothing was changed."
         if wanted:
             done += f" To undo the other keys, add {' '.join(_missing_flags(reversals, args))}."
-        if latest := max((one.changed_at for one in reversals if one.reason == CHANGED), default=0):
-            done += f" To undo the later changes too, name the revisions up to {latest}."
-        elif reasons & {UNPROVED, GAP}:
+        if later := sorted({rev for one in reversals if one.reason == CHANGED for rev in one.changed_at}):
+            listed = written_as_list(later)
+            which = listed if listed.count(",") < SHOWN_MAX else "that `ddb history KEY` lists"
+            done += f" To undo their later changes too, add the revisions {which}."
+        elif reasons.intersection(UNKNOWN):
             done += f" {FROM_BACKUP}"
         else:
             done += " To see an old value, run `ddb get KEY --rev N`."
@@ -367,7 +402,8 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
                     left = left[left.index(step[-1]) + 1 :]
     except DdbError, KeyboardInterrupt:
         if made:
-            complain(f"The undo was partly applied (revision {_written(made)}). To finish, run the same command again.")
+            done = written_as_list(made)
+            complain(f"The undo was partly applied (revision {done}). To finish, run the same command again.")
         raise
     return made
 
@@ -431,7 +467,8 @@ def hint(client: Sender, args: argparse.Namespace, after: int, replies: Sequence
         revisions = sorted({change["rev"] for change in own})
         reversals = plan(own, [range(after + 1, max(named) + 1)], {})
     except Compacted:
-        return f"This deletion is too large for the history, so `ddb undo` can't undo it. {FROM_BACKUP}"
+        revert = command_line(args, "revert", [], [*option("--prefix", prefix or "PREFIX"), "--to", str(after)])
+        return f"This deletion is too large for the history. `{revert}` restores keys that have versions. {FROM_BACKUP}"
     except DdbError:
         return ""  # the keys are deleted, so the command must not fail
     if len(own) != sum(reply["deleted"] for reply in replies) or any("repeated" in reply for reply in replies):
@@ -440,7 +477,7 @@ def hint(client: Sender, args: argparse.Namespace, after: int, replies: Sequence
         return ""
     # A control character can't be pasted. A shorter prefix undoes the same, because the revisions are exact.
     printable = "".join(itertools.takewhile(str.isprintable, prefix))
-    return f"To undo this: {command_line(args, 'undo', [_written(revisions)], option('--prefix', printable))}"
+    return f"To undo this: {command_line(args, 'undo', [written_as_list(revisions)], option('--prefix', printable))}"
 
 
 def _is_full_step(changes: Sequence[Change]) -> bool:

@@ -20,7 +20,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from ddb import strict_json
@@ -45,8 +45,12 @@ ANEW: Final = "its recipe has since been recreated; `ddb get KEY --rev N` shows 
 USED: Final = "its replicated object was in use; to bring it back, undo only the deletion"
 COMPLETED: Final = "a worker has completed a queue's item with it"
 UNSURE: Final = "perhaps the result of a queue's item, which only a user who may read ddb/queue/ can tell"
-UNPROVED: Final = "its state at that revision is no longer known"
-GAP: Final = "versions with this prefix were dropped or purged, so deleted keys may be missing"
+UNPROVED: Final = "the state at that revision is no longer known"
+GAP: Final = (
+    "versions with this prefix were dropped, purged or are older than your user, so deleted keys may be missing"
+)
+UNRECORDED: Final = "stored by a release before 6.0, so perhaps the result of a queue's item; `ddb revert` ignores that"
+UNKNOWN: Final = (UNPROVED, GAP, UNRECORDED)
 
 TTL_OVER_S: Final = 0.001  # the history gives this `ttl` for a key whose time is over
 _OWNER: Final = re.compile(f"{ROOT}(queue|counter|once|object)/[^/]+/")
@@ -58,8 +62,8 @@ class Reversal:
 
     `old` is what the key was before them, or None if it did not exist. `rev` is the revision that the key must still
     have, and `ends_at` the moment on the monotonic clock at which `old` expires. `reason` is empty if the key is to be
-    written. `changed_at` is the latest other revision that has changed the key since and can be undone, or 0. Keys with
-    the same `owner` come back together.
+    written. `changed_at` has the other revisions that have changed the key since and can be undone. Keys with the
+    same `owner` come back together.
     """
 
     key: str
@@ -67,7 +71,7 @@ class Reversal:
     rev: int = 0
     ends_at: float | None = None
     reason: str = ""
-    changed_at: int = 0
+    changed_at: list[int] = field(default_factory=list)
     owner: str = ""
 
     def operation(self) -> dict[str, Any]:
@@ -162,7 +166,7 @@ class _Planner:
             self._follow(one, change, puts_back=change["event"] == "put" and _is_same(one.old, change))
             if change.get("reason") != "expired":
                 one.reason = CHANGED
-                one.changed_at = 0 if _owner_of(one.key) else change["rev"]
+                one.changed_at += [] if _owner_of(one.key) else [change["rev"]]
 
     def reversals(self) -> list[Reversal]:
         """The plan, once all changes are noted."""

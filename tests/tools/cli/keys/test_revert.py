@@ -3,12 +3,14 @@
 import json
 import re
 import shlex
+import time
+from datetime import UTC, datetime
 
 import pytest
 
 from ddb.tools.cli import main
 from tests.support.changes import both, delete, put
-from tests.support.harness import Cluster
+from tests.support.harness import Cluster, wait
 
 VALUES = ['say "hi" \\n 🌊', b"\x00\xff", {"$b64": "no base64"}, None, 10**30, 1.0, "", "7"]
 
@@ -55,7 +57,7 @@ def test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request(db
     assert raw == "".join(f"{n}\n" for n in range(2, 12)) and raw_note == note.partition("\n")[2]
     assert [change.value for change in db.history(key="edited", versions=True)] == [*range(2, 12)]
 
-    assert "ddb revert --prefix PREFIX" in run("undo", revs[-1])[2]
+    assert f"ddb undo {revs[-1]} --prefix edited" in run("undo", revs[-1])[2]
     assert run("get", "edited", "--rev", revs[5])[:2] == (0, "5\n")
     code, _, complaint = run("get", "edited", "--rev", revs[0])
     assert code == 1 and "compacted" in complaint and "don't prove" in complaint
@@ -139,7 +141,7 @@ def values_in(db, prefix):
     return {key: repr(value) for key, value in db.items(prefix=prefix)}
 
 
-def test_undo_prints_the_command_that_puts_the_folder_back(db, run):
+def test_undo_prints_the_command_that_works_from_the_versions(db, run):
     folder = "con fig's/"
     for number, value in enumerate(VALUES):
         db.put(f"{folder}{number}", value)
@@ -147,11 +149,86 @@ def test_undo_prints_the_command_that_puts_the_folder_back(db, run):
     bad = both(put(f"{folder}0", "wrong"), delete(f"{folder}1"), put(f"{folder}added"), put(f"{folder}2", False))
     revs = [db.call(bad)["rev"] for _ in range(11)]
     db.snapshot()
-    _, *words = shlex.split(re.search("`(ddb revert .*?)`", run("undo", revs[0])[2])[1])
+    _, *words = shlex.split(re.search("`(ddb undo .*?)`", run("undo", f"{revs[0]}-{revs[-1]}")[2])[1])
     assert run(*words, "--dry-run")[1].count("\n") == 4 and values_in(db, folder) != before
     code, done, _ = run(*words, "--yes")
     assert code == 0 and "3 keys put back and 1 key deleted" in done and values_in(db, folder) == before
     assert run(*words, "--yes")[0] == 0 and values_in(db, folder) == before
+
+
+def test_an_undo_from_the_versions_keeps_later_edits_and_the_results_of_items(db, run):
+    db.call(both(*(put(f"old/{name}", "right") for name in ("a", "edited", "hot", "result"))))
+    queue = db.queue("old")
+    queue.put("item")
+    first = db.call(both(*(put(f"old/{name}", "wrong") for name in ("a", "edited", "hot", "result", "new"))))["rev"]
+    with queue.take(wait_s=30) as task:
+        task.put("old/result", "wrong")
+    last = db.put("old/a", "worse").rev
+    db.put("old/edited", "edit")
+    for number in range(10):
+        db.put("old/hot", number)
+    db.snapshot()
+    words = ["undo", f"{first}-{last}", "--prefix", "old/", "--yes"]
+    code, _, complaint = run(*words)
+    assert code == 4 and "add --skip-changed --skip-unknown" in complaint and db.get("old/a").value == "worse"
+    assert "(changed since): 'old/edited'." in complaint and "no longer known): 'old/hot'." in complaint
+    assert run(*words, "--skip-changed", "--skip-unknown")[0] == 0
+    assert dict(db.items(prefix="old/")) == {
+        "old/a": "right",
+        "old/edited": "edit",
+        "old/hot": 9,
+        "old/result": "wrong",
+    }
+    for prefix, message in (("ddb/queue/", "have no versions"), ("d", "--prefix d --skip-unknown")):
+        code, _, complaint = run("undo", last, "--prefix", prefix)
+        assert code == 1 and message in complaint
+
+
+def test_an_old_undo_of_keys_without_a_common_prefix_needs_consent_to_skip_the_recipes(db, run):
+    keys = ["HOST", "PORT", "SECRET", "MODE", "APP", "LOG"]
+    rev = db.call(both(*map(put, keys)))["rev"]
+    code, _, complaint = run("undo", rev, "--yes")
+    assert code == 1 and f"`ddb undo {rev} --skip-unknown" in complaint and db.get("HOST") is not None
+    code, _, complaint = run("undo", rev, "--skip-unknown", "--yes")
+    assert code == 0 and "'ddb/'" in complaint and [db.get(key) for key in keys] == [None] * 6
+
+
+def test_a_revert_goes_back_to_a_time_and_shows_its_revision_and_zone(db, run):
+    def time_of(rev):
+        (change,) = db.call({"op": "history", "from": rev, "to": rev, "versions": True})["changes"]
+        return change["at"] / 1000
+
+    good = db.put("timed/a", "right").rev
+    wait(lambda: time.time() > time_of(good) + 0.003)
+    then = datetime.fromtimestamp(time_of(good) + 0.002, UTC).isoformat()
+    db.call(both(put("timed/a", "wrong"), put("timed/b")))
+    assert "didn't exist then" in run("revert", "timed/b", "--to", then)[2]
+    assert f"value from revision {good} as" in run("revert", "timed/a", "--to", then)[1]
+    code, _, said = run("revert", "--prefix", "timed/", "--to", then, "--yes")
+    assert code == 0 and "+00:00 (UTC)" in said and f"revision {good}." in said
+    for to, code, message in (("20d", 3, "no write up to"), ("9999-01-01", 2, "and now"), ("9:00", 2, "neither")):
+        found, _, complaint = run("revert", "--prefix", "timed/", "--to", to, "--yes")
+        assert found == code and message in complaint
+    assert values_in(db, "timed/") == {"timed/a": "'right'"}
+
+
+def test_a_purge_of_one_key_leaves_longer_keys_revertible(db, run):
+    rev = db.call(both(put("tenant/1", "secret"), put("tenant/12/plan", "right")))["rev"]
+    db.call(both(delete("tenant/1"), put("tenant/12/plan", "wrong")))
+    assert run("purge", "tenant/1", "--yes")[0] == 0
+    assert run("revert", "--prefix", "tenant/12/", "--to", rev, "--yes")[0] == 0
+    code, _, complaint = run("revert", "--prefix", "tenant/", "--to", rev, "--yes")
+    assert code == 4 and "no longer known): 'tenant/1'." in complaint and "key range" not in complaint
+
+
+def test_the_doctor_names_a_folder_that_has_lost_versions(tmp_path, run):
+    with Cluster(tmp_path, 1, registry=False, versions_bytes=100_000) as cluster:
+        db = cluster.client()
+        db.call(both(put("config/a"), *(put(f"user/{n}") for n in range(500))))
+        db.snapshot()
+        cluster.nodes[0].restart()
+        (finding,) = json.loads(run("doctor", "--json", "--server", cluster.addresses)[1])["work"]
+        assert finding["check"] == "lost_versions" and "dropped in 'user/' (on " in finding["message"]
 
 
 def test_unknown_keys_stop_a_revert_until_the_user_skips_them_and_leased_keys_stay(db, run):

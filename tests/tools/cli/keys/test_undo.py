@@ -145,16 +145,17 @@ def test_keys_that_have_changed_since_are_named_and_nothing_is_written(client: C
     put_all(client, {"a": 1, "b": 1, "c": 1})
     revisions = span(client, lambda: client.delete_prefix("", all_keys=True))
     client.put("a", True)
+    client.put("unrelated", 1)
     client.put("b", 2)
     latest = client.delete("b").rev
     refused = "ddb: Refused 2 keys (changed since): 'a', 'b'.\n"
     advice = "ddb: Nothing was changed. To undo the other keys, add --skip-changed."
-    advice += f" To undo the later changes too, name the revisions up to {latest}.\n"
+    advice += f" To undo their later changes too, add the revisions {latest - 3},{latest - 1}-{latest}.\n"
     for option in ("--yes", "--dry-run"):
         assert run("undo", revisions, option)[::2] == (4, refused + advice)
-    assert rows(client) == {"a": True}
+    assert rows(client) == {"a": True, "unrelated": 1}
     assert run("undo", revisions, "--yes", "--skip-changed")[::2] == (0, refused)
-    assert rows(client) == {"a": True, "c": 1}
+    assert rows(client) == {"a": True, "c": 1, "unrelated": 1}
 
 
 def test_undo_refuses_to_overwrite_a_change_made_between_two_listed_revisions(client: Client, run: Run) -> None:
@@ -436,9 +437,9 @@ def test_del_and_undo_suggest_a_backup_if_the_history_is_too_short(
     with Cluster(tmp_path, 1, registry=False, retain=2) as cluster:
         rev = put_all(cluster.client(), {f"k{n}": n for n in range(6001)})
         said = run_as_person("del", "--all", "--server", cluster.addresses)[2]
-        assert f"ddb undo` can't undo it. `{command_of(same_shell=True)} import BACKUP" in said
+        assert f"keys that have versions. `{command_of(same_shell=True)} import BACKUP" in said
         code, _, err = run("undo", rev, "--yes", "--server", cluster.addresses)
-        assert code == 1 and f"no longer has revision {rev}, so it can't be undone. `ddb import BACKUP" in err
+        assert code == 1 and f"no longer has revision {rev}. " in err and "`ddb import BACKUP" in err
 
 
 @pytest.mark.slow
@@ -550,14 +551,14 @@ def test_undo_by_a_restricted_user_spares_leased_keys_and_queue_results_of_other
         db.queue("jobs").put(1)
 
         def work() -> None:
-            db.call_once({"op": "put", "key": "app/setting", "value": "bad"})
+            db.call_once({"op": "txn", "then": [{"op": "put", "key": key, "value": 0} for key in ("app/a", "other")]})
             db.put("app/online", 1, lease=db.lease(600))
             with db.queue("jobs").take() as task:
                 task.put("app/result", 1)
 
         own = ("--server", cluster.addresses, "--credentials", file)
         code, _, err = run("undo", span(db, work), "--yes", "--prefix", "app/", *own)
-        assert code == 0 and "perhaps the result of a queue's item" in err
+        assert code == 0 and "a worker has completed a queue's item" in err
         assert rows(db, "app/") == {"app/online": 1, "app/result": 1}
 
 
