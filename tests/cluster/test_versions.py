@@ -1,7 +1,9 @@
 """The versions of keys outlast heavy traffic, restarts, new members, backups and a rollback."""
 
 import json
+import re
 import sqlite3
+from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -140,6 +142,45 @@ def test_a_value_from_a_release_without_versions_can_be_restored(tmp_path):
         assert listed.stdout.count("(not kept)") == 1 and "changes may be missing" in listed.stderr
         assert ddb(cluster.addresses, "revert", "k", "--to", str(old)).returncode == 0
         assert db.get("k").value == "before"
+
+
+def test_an_undo_refuses_the_versions_of_the_previous_release_but_a_revert_uses_them(tmp_path):
+    cluster = Cluster(tmp_path, 1, retain=0)
+    (node,) = cluster.nodes
+    releases.install(releases.PREVIOUS, node)
+    with cluster:
+        good, bad = (str(node.ask(op="put", key="a/k", value=value)["rev"]) for value in ("right", "wrong"))
+        assert node.ask(op="snapshot")["ok"]
+        for _ in ("before the upgrade", "after it"):
+            refused = ddb(node.address, "undo", bad, "--prefix", "a/", "--yes")
+            assert refused.returncode == 4 and "a release before 6.0" in refused.stderr
+            upgrading.replace(None, node)
+            cluster.wait_ready()
+        assert ddb(node.address, "revert", "--prefix", "a/", "--to", good, "--yes").returncode == 0
+        assert node.ask(op="get", key="a/k")["value"] == "right"
+
+
+def test_default_settings_keep_the_versions_of_a_large_import_beside_other_writes(tmp_path):
+    def import_all(value):
+        file = tmp_path / "tenants.json"
+        file.write_text(json.dumps({f"tenant/{n}": value * 1000 for n in range(5000)}))
+        return ddb(cluster.addresses, "import", str(file)).stderr
+
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        import_all("r")
+        revisions = re.search("undo ([0-9,-]+) --prefix tenant/", import_all("w"))[1]
+        db.put("tenant/7", "edited")
+        for first in range(0, 25_000, 500):
+            with db.pipeline() as pipeline:
+                for number in range(first, first + 500):
+                    pipeline.put(f"log/{number}", number)
+        db.snapshot()
+        assert db.status()["history"]["oldest"] > db.get("tenant/7").rev
+        assert (
+            ddb(cluster.addresses, "undo", revisions, "--prefix", "tenant/", "--skip-changed", "--yes").returncode == 0
+        )
+        assert Counter(db.values(prefix="tenant/")) == {"r" * 1000: 4999, "edited": 1}
 
 
 def test_after_a_gap_in_its_versions_the_other_members_prove_what_one_cannot(tmp_path):

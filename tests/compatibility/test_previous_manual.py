@@ -38,6 +38,9 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     upgrade(
         found, [*BREAKS, Break("", "", ((f"  {releases.PREVIOUS}  ", f"  {ddb.__version__}  "),))]
     )  # in `ddb status`
+    # `ddb import` says more on standard error now, which breaks no program.
+    said = " s. The input was read as a backup of revision 7.\n"
+    upgrade(found, [Break("", "", ((said, f" s: 1 created.{said[3:]}ddb: To undo this: …\n"),))])
     return found
 
 

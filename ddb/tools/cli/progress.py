@@ -97,4 +97,5 @@ def weight(text: bytes, request_bytes: int) -> int:
     That is usually its length. But a request is also limited in its number of JSON values, so a text with many small
     values counts as correspondingly longer.
     """
-    return max(len(text), sum(map(text.count, (b",", b":", b"[", b"{"))) * request_bytes // SEPARATORS)
+    separators = len(text) - len(text.translate(None, b",:[{"))
+    return max(len(text), separators * request_bytes // SEPARATORS)

@@ -10,6 +10,7 @@ Invariants:
   but only if the history shows that nobody has touched those keys since. Otherwise the user must decide.
 - If a line is wrong, the error names it, and all lines before it are stored.
 - An import that has sent nothing leaves no FILE.import.
+- FILE.import names a session before that writes. So the history can tell which batches followed the saved progress.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -35,6 +40,7 @@ from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say_verbatim
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import UNTYPED, Place, Source, is_backup
+from ddb.tools.cli.import_export.import_undo import ASK_S, Writes
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
 from ddb.tools.cli.keys import untyped
 from ddb.tools.cli.keys.changes import history_pages
@@ -45,9 +51,11 @@ from ddb.util import text
 from ddb.util.plural import plural
 
 BATCH_OPS: Final = 1000
-TXN_OPS: Final = 500  # items need a txn, whose reply must fit into a session even at feature level 1
+TXN_OPS: Final = 500  # each item of a queue adds several conditions
 BATCH_BYTES: Final = 1 << 20
 SAVED_EVERY_S: Final = 0.5
+EFFECTS: Final = ("created", "overwritten", "deleted", "already absent")
+CREATED, OVERWRITTEN, DELETED, ABSENT = EFFECTS
 
 
 @command(
@@ -97,6 +105,9 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     If interrupted, run the same command again to resume. If imported keys may have changed meanwhile, you must choose
     --restart or --resume. Progress is saved in FILE.import until the import completes. An import from standard input
     can resume only with --state.
+
+    The import reports how many keys it created and overwrote, and prints the `ddb undo` command for its writes. A key
+    on several lines counts once for each line.
     """
     _check_prefix(args)
     if args.restart and args.resume:
@@ -116,10 +127,10 @@ def import_(client: Client, args: argparse.Namespace) -> int:
         if args.type and source.form not in UNTYPED:
             raise UsageError(f"{source.name} is {source.description}, which states its types. Leave out --type.")
         source.is_text = args.type == "text"
-        summary = _show(client, source) if args.dry_run else _store(client, source, args)
+        summary, hint = (_show(client, source), "") if args.dry_run else _store(client, source, args)
     if not args.quiet:
         complain(f"{summary} The input was read as {source.description}.")
-    for note in source.notes:
+    for note in filter(None, [*source.notes, hint]):
         complain(note)
     if source.export_problem:
         complain(source.export_problem)
@@ -172,7 +183,8 @@ def _operation(record: dict[str, Any], source: Source) -> dict[str, Any]:
 
 def _fits_a_batch(line: bytes) -> bool:
     """Whether the record in `line` is flat enough for a batch, which nests it two levels deeper."""
-    if line.count(b"[") + line.count(b"{") > strict_json.DEPTH_MAX - 2:
+    depth_max = strict_json.DEPTH_MAX - 2
+    if len(line) > 2 * depth_max and line.count(b"[") + line.count(b"{") > depth_max:
         try:
             strict_json.decode_value(b"[[%b]]" % line)
         except BadRequest, TooLarge:
@@ -180,24 +192,41 @@ def _fits_a_batch(line: bytes) -> bool:
     return True
 
 
-def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
+def _store(client: Client, source: Source, args: argparse.Namespace) -> tuple[str, str]:
     """Write the keys of `source` to the cluster, resuming if there is saved progress. Returns a summary for the
-    user."""
+    user, and how to undo the import."""
     state = args.state or (None if args.file == "-" else Path(f"{args.file}.import"))
     if state and is_stream(state):
         complain(f"Can't save progress to {state} (not a regular file). Choose another file with --state.")
         state = None
-    with (
-        Progress(sys.stderr) as progress,
-        Importer(client, source, state, args.timeout, progress.show, args.restart, args.resume) as work,
-    ):
+    with Progress(sys.stderr) as progress:
+        work = Importer(client, source, state, args.timeout, progress.show, args.restart, args.resume)
         try:
-            work.run()
-        finally:
-            progress.clear()
-            for note in work.in_use.notes:
-                complain(note)
-    return f"{plural(work.written, 'key')} written in {time.monotonic() - work.began_at:.1f} s."
+            with work:
+                try:
+                    work.run()
+                finally:
+                    progress.clear()
+                    for note in work.in_use.notes:
+                        complain(note)
+        except DdbError, OSError, KeyboardInterrupt:
+            if hint := _hint(client, work, args):
+                complain(f"The import stopped after writing some keys. {hint}")
+            raise
+    counts = ", ".join(f"{work.effects[effect]:,} {effect}" for effect in EFFECTS if work.effects[effect])
+    summary = f"{plural(work.written, 'key')} written in {time.monotonic() - work.began_at:.1f} s"
+    return f"{summary}: {counts}." if counts else f"{summary}.", _hint(client, work, args)
+
+
+def _hint(client: Client, work: Importer, args: argparse.Namespace) -> str:
+    return "" if args.quiet else work.writes.hint(client, args, work.allowed)
+
+
+def _effect(result: dict[str, Any]) -> str:
+    """What the put or delete with this `result` has done to its key."""
+    if "version" in result:
+        return CREATED if result["version"] == 1 else OVERWRITTEN
+    return DELETED if result["deleted"] else ABSENT
 
 
 class Importer:
@@ -218,6 +247,8 @@ class Importer:
         resume: bool = False,
     ) -> None:
         self.written = 0
+        self.effects: Counter[str] = Counter()  # of this run, like `written`
+        self.writes = Writes()
         self.began_at = time.monotonic()
         self.in_use = KeysInUse(client)
         self._client = client
@@ -231,11 +262,12 @@ class Importer:
         self._must_resume = resume
         status = client.status()
         cluster = str(status.get("cluster"))
-        self._allowed: Iterable[str] = status.get("allow", [""])  # the prefixes to which the user has rights
+        self.allowed: Iterable[str] = status.get("allow", [""])  # the prefixes to which the user has rights
         self._identity = {"cluster": cluster, "into": source.into, "format": source.form, "prefix": source.prefix}
         self._done = Place()
         self._rev = 0  # the revision of the latest batch
         self._has_sent = False
+        self._is_in_doubt = False  # whether the last batch may have been applied without a reply
         self._saved_at = 0.0
         self._session = self._number = 0
 
@@ -248,8 +280,13 @@ class Importer:
 
     def __exit__(self, *_: object) -> None:
         self._save()
-        with contextlib.suppress(DdbError):
+        try:
             self._client.call({"op": "session_close", "client": self._session}, timeout_s=1.0)
+        except DdbError:
+            self.writes.is_complete &= not self._is_in_doubt
+        else:
+            if self._is_in_doubt:
+                self._find_writes(self._session, self._rev, ASK_S)
 
     def run(self) -> None:
         """Store the rest of the input, and delete the state file.
@@ -283,9 +320,7 @@ class Importer:
                 self._client.delete_prefix(old_log, timeout_s=self._patience_s)
             ops.append(_operation(record, self._source))
             size += more
-        if self._state is not None:
-            self._state.unlink(missing_ok=True)
-            self._state = None
+        self._forget()
 
     def _write(self, ops: list[dict[str, Any]], first: int, end: Place) -> None:
         """Send `ops`, and record the progress. They come from the input between line `first` and `end`."""
@@ -298,7 +333,9 @@ class Importer:
             for start in range(0, len(ops), step):
                 self._write_allowed(ops[start : start + step])
         except (BadRequest, TooLarge) as error:
-            self._has_sent = self.written > 0  # the cluster has refused the whole batch
+            self._is_in_doubt = False  # the cluster has refused the whole batch
+            if self._has_sent and not (self.written or self._done.lines or self.writes.revisions):
+                self._forget()
             raise UsageError(f"{self._source.span(first, end.lines)}: {error.message}") from None
         self._done = end
         if time.monotonic() - self._saved_at > SAVED_EVERY_S:
@@ -319,10 +356,14 @@ class Importer:
         """Apply `ops` atomically and exactly once, if the `conditions` hold. Returns whether they did."""
         self._number += 1
         self._has_sent = True
+        if self._number == 1:
+            self._save()
+            self._saved_at = 0.0  # save again after this batch
         if len(ops) == 1:  # without a batch around it, even a value of the maximum size fits
             request = {**ops[0], "if": conditions} if conditions else ops[0]
-        else:
-            request = {"op": "txn", "if": conditions, "then": ops} if conditions else {"op": "batch", "ops": ops}
+        else:  # unlike a batch, a txn tells which keys were new
+            request = {"op": "txn", "if": conditions, "then": ops}
+        self._is_in_doubt = True
         try:
             reply = self._call({**request, "client": self._session, "seq": self._number})
         except SessionExpired as error:
@@ -331,10 +372,14 @@ class Importer:
                 raise
             self._open_session()
             return self._send(ops, conditions)
-        if reply.get("succeeded", reply.get("applied")) is False:
-            return False
-        self._rev = reply["rev"]
-        return True
+        is_applied = reply.get("succeeded", reply.get("applied")) is not False
+        if is_applied:
+            effects = list(map(_effect, reply.get("results", [reply])))
+            self.effects.update(effects)
+            self.writes.note(reply["rev"], [op["key"] for op, its in zip(ops, effects, strict=True) if its != ABSENT])
+            self._rev = reply["rev"]
+        self._is_in_doubt = False
+        return is_applied
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send a request, with retries."""
@@ -352,11 +397,21 @@ class Importer:
                 return
             place = Place(kept["bytes"], kept["lines"], kept["crc"])
             session, rev = int(kept["session"]), int(kept["rev"])
+            writes = Writes(**kept["writes"]) if "writes" in kept else None
         except FileNotFoundError, ValueError, KeyError, TypeError:
             return
         self._call({"op": "session_close", "client": session})
-        if self._restart or not place.lines:
+        if self._restart:
             return
+        if place.lines:
+            self._skip(place, rev, session)
+        # An older release kept no revisions, and this may not have been its first session.
+        self.writes = writes or Writes(is_complete=not place.lines)
+        self._find_writes(session, rev if writes else 0, self._patience_s)
+
+    def _skip(self, place: Place, rev: int, session: int) -> None:
+        """Skip the input up to `place`, which `session` had stored by the revision `rev`. Raises UsageError if the
+        input or its keys have changed since."""
         source = self._source
         changed = set() if self._must_resume else self._changed_since(rev, session)
         touched = [record["key"] for record, _ in source.lines(place.bytes) if changed and record["key"] in changed]
@@ -378,18 +433,34 @@ class Importer:
 
     def _changed_since(self, rev: int, session: int) -> set[str] | None:
         """The keys that somebody other than `session` has changed after `rev`, or None if the history doesn't say."""
-        own = self._source.into + self._source.prefix
-        changed: set[str] = set()
         try:
-            for prefix in {max(one, own) for one in self._allowed if one.startswith(own) or own.startswith(one)}:
-                fields = {"prefix": prefix, "from": rev + 1}
-                for page in history_pages(self._client, fields, timeout_s=self._patience_s):
-                    if page["rev"] < rev:  # the cluster has lost writes
-                        return None
-                    changed.update(change["key"] for change in page["changes"] if change.get("client") != session)
+            return {one["key"] for one in self._changes_after(rev, self._patience_s) if one.get("client") != session}
         except Compacted:
             return None
-        return changed
+
+    def _find_writes(self, session: int, rev: int, timeout_s: float) -> None:
+        """Add what the closed `session` has changed after `rev` to `writes`."""
+        changes = self._changes_after(max(rev, session), timeout_s)  # a session's id is the revision that opened it
+        try:
+            for its, group in groupby((one for one in changes if one.get("client") == session), itemgetter("rev")):
+                self.writes.note(its, [change["key"] for change in group])
+        except DdbError:
+            self.writes.is_complete = False
+
+    def _changes_after(self, rev: int, timeout_s: float) -> Iterator[dict[str, Any]]:
+        """Yield the changes after `rev` to keys that this import may write. Raises Compacted if some are unknown."""
+        own = self._source.into + self._source.prefix
+        for prefix in {max(one, own) for one in self.allowed if one.startswith(own) or own.startswith(one)}:
+            for page in history_pages(self._client, {"prefix": prefix, "from": rev + 1}, timeout_s=timeout_s):
+                if page["rev"] < rev:
+                    raise Compacted("The cluster has lost writes.")
+                yield from page["changes"]
+
+    def _forget(self) -> None:
+        """Delete the state file, and save no more progress."""
+        if self._state is not None:
+            self._state.unlink(missing_ok=True)
+            self._state = None
 
     def _save(self) -> None:
         """Write the progress to the state file, unless the import is complete or has sent nothing yet."""
@@ -399,7 +470,7 @@ class Importer:
         beside = self._state.with_name(f"{self._state.name}.new")
         kept = {**self._identity, **self._done._asdict(), "rev": self._rev, "session": self._session}
         try:
-            beside.write_text(json.dumps(kept), encoding="utf-8")
+            beside.write_text(json.dumps(kept | {"writes": asdict(self.writes)}), encoding="utf-8")
             os.replace(beside, self._state)
         except OSError as error:
             complain(f"Can't save progress to {self._state} ({error.strerror}). Choose another file with --state.")

@@ -17,7 +17,7 @@ from ddb import strict_json
 from ddb.client.generated.client import Client
 from ddb.client.values import to_wire
 from ddb.errors import Forbidden
-from ddb.protocol.queue_keys import INFO, WITH_VALUE, ItemKey, counted_by, parse
+from ddb.protocol.queue_keys import INFO, QUEUES, WITH_VALUE, ItemKey, counted_by, parse
 from ddb.tools.cli.keys.leased_keys import all_leased
 from ddb.util.plural import plural
 
@@ -56,9 +56,10 @@ class KeysInUse:
         if (began_at := time.monotonic()) >= self._list_at:
             self._leased = all_leased(self._client)
             self._list_at = began_at + (time.monotonic() - began_at) / LISTING_SHARE
-        items = {op["key"]: item for op in ops if (item := parse(op["key"]))}
+        of_queues = [op["key"] for op in ops if QUEUES in op["key"]]  # far quicker than parsing every key
+        items = {key: item for key in of_queues if (item := parse(key))}
         guarded = sorted({item.within(folder) for item in items.values() for folder in (*WITH_VALUE, item.folder)})
-        counters = [op["key"] for op in ops if counted_by(op["key"])]
+        counters = [key for key in of_queues if counted_by(key)]
         with contextlib.suppress(Forbidden), self._client.pipeline() as pipeline:
             reads = {key: pipeline.get(key) for key in guarded + counters}
         # A user may have the right to only one folder of a queue.
@@ -73,7 +74,9 @@ class KeysInUse:
             if key in self._leased:
                 self._left_out[key] = LEASED
             elif item is None:
-                if not (type(values.get(key)) is type(op.get("value")) is int and values[key] > op["value"]):
+                if key not in values or not (
+                    type(values[key]) is type(op.get("value")) is int and values[key] > op["value"]
+                ):
                     allowed.append(op)
             elif self._may_replace(item, op, _values_of(item, values), _name(item) in free):
                 allowed.append(op)
@@ -84,7 +87,7 @@ class KeysInUse:
 
     def written(self, ops: Sequence[Operation]) -> None:
         """Record that `ops` were applied."""
-        items = (parse(op["key"]) for op in ops if "value" in op)
+        items = (parse(op["key"]) for op in ops if QUEUES in op["key"] and "value" in op)
         self._own_items.update(_name(item) for item in items if item and item.folder in WITH_VALUE)
 
     def _may_replace(self, item: ItemKey, op: Operation, there: dict[str, bytes], was_free: bool) -> bool:

@@ -95,7 +95,7 @@ def test_a_file_is_recognised_and_stored(run_here: Run, client: Client, tmp_path
     form, content, wanted = SAMPLES[name]
     (tmp_path / name).write_bytes(codecs.BOM_UTF8 + content.replace("\n", "\r\n").encode())
     code, out, err = run_here("import", tmp_path / name)
-    assert (code, out) == (0, "") and err.endswith(f" s. The input was read as {form}.\n")
+    assert (code, out) == (0, "") and f". The input was read as {form}.\n" in err
     assert rows(client) == wanted
     assert [path.name for path in tmp_path.iterdir()] == [name]
 
