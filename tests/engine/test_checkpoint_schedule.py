@@ -32,6 +32,7 @@ def intervals(
     store = SimpleNamespace(
         disk=disk, handle=0, path=SimpleNamespace(parent=None), memory_bytes=256 * MIB, meta=SimpleNamespace(applied=0)
     )
+    store.versions = SimpleNamespace(has_burst=False)
     raft = SimpleNamespace(id=member, config=SimpleNamespace(voters=VOTERS))
     schedule = CheckpointSchedule(store, policy or CheckpointPolicy(), raft)
     batch = Batch(1, batch_entries, 1, bytes(entry_bytes * batch_entries))
@@ -111,6 +112,7 @@ def lull_s(entries, entry_bytes=10, *, entries_per_s=0, member="c", tick_s=1, ch
     store = SimpleNamespace(
         disk=disk, handle=0, meta=SimpleNamespace(applied=0), changed=Memtable(), checkpointing=False
     )
+    store.versions = SimpleNamespace(has_burst=False)
     raft = SimpleNamespace(id=member, config=SimpleNamespace(voters=VOTERS))
     schedule = CheckpointSchedule(store, CheckpointPolicy(), raft)
     schedule.applied(Batch(1, entries, 1, bytes(entries * entry_bytes)))
