@@ -223,7 +223,7 @@ def _hint(client: Client, work: Importer, args: argparse.Namespace) -> str:
 
 
 def _effect(result: dict[str, Any]) -> str:
-    """What the put or delete with this `result` has done to its key."""
+    """Classify the `result` of a put or delete as one of the EFFECTS."""
     if "version" in result:
         return CREATED if result["version"] == 1 else OVERWRITTEN
     return DELETED if result["deleted"] else ABSENT

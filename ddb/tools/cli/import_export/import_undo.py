@@ -29,7 +29,7 @@ TOO_LARGE: Final = (
 
 @dataclass(slots=True)
 class Writes:
-    """What an import has changed, in all of its runs. The state file has these fields."""
+    """The writes of an import, across all of its runs. The state file has these fields."""
 
     revisions: list[int] = field(default_factory=list)
     prefix: str = ""  # all changed keys begin with it
