@@ -57,8 +57,8 @@ def _starting_point(workspace: Workspace, name: str | None) -> Lesson | None:
 def _print_task(workspace: Workspace) -> bool:
     """Check the current lesson once. Return whether it is finished."""
     messages: list[object] = []
-    judge(workspace.lesson, workspace.file, None, messages.append)
-    verdict = [message for message in messages if isinstance(message, Verdict)][-1]
+    judge(workspace.lesson, workspace.file, None, messages.append, only_final=True)
+    [verdict] = [message for message in messages if isinstance(message, Verdict)]
     workspace.record(verdict.is_finished)
     parts = [screens.title(workspace.lesson, verdict), screens.task(workspace, verdict), verdict.score]
     print(*filter(None, parts), sep="\n\n", end="\n\n", flush=True)

@@ -72,14 +72,17 @@ class Verdict:
     is_finished: bool = False
 
 
-def judge(lesson: Lesson, file: Path, last: Rerun | None, send: Send) -> None:
-    """Send verdicts up to a final one. In between, send the percentage of the full check that is done."""
+def judge(lesson: Lesson, file: Path, last: Rerun | None, send: Send, *, only_final: bool = False) -> None:
+    """Send verdicts up to a final one. In between, send the percentage of the full check that is done.
+
+    `only_final` skips the first pass, for a caller that can't replace a verdict once it has shown it.
+    """
     if verdict := _unreadable(file):
         send(verdict)
         return
     options = check.parse([lesson.version, "--", str(file)])
     program, version = str(file.resolve()), check.version_of(options)
-    if first := _first_scenarios(lesson, last):
+    if not only_final and (first := _first_scenarios(lesson, last)):
         runner = Runner(program, version, [last.seed] if last else SEEDS)
         with closing(all_results(runner, {"": first})) as results:
             failed = next((result for result in results if result.failure), None)
