@@ -259,17 +259,20 @@ def _close_other_ends(process: subprocess.Popen, given: dict[str, Any]) -> None:
     )
 
 
-def run(*command: object, stdin: bytes = b"", cwd: Path | None = None, **variables: str) -> CompletedProcess[bytes]:
+def run(
+    *command: object, stdin: bytes = b"", cwd: Path | None = None, timeout_s: float = TIMEOUT_S, **variables: str
+) -> CompletedProcess[bytes]:
     """Run `python -m COMMAND` to completion."""
     argv = [str(word) for word in command]
     with tempfile.TemporaryDirectory() as directory:
         streams = stdin_path, out, err = Path(directory, "in"), Path(directory, "out"), Path(directory, "err")
         stdin_path.write_bytes(stdin)
         process = Fork(argv, cwd or Path(directory), streams, environment(**variables))
-        if process.poll(TIMEOUT_S) is None:
+        if process.poll(timeout_s) is None:
             process.kill()
             process.poll(None)
-            raise AssertionError(f"{argv} does not end: {err.read_text()}")
+            printed = (out.read_bytes() + err.read_bytes()).decode(errors="replace")
+            raise AssertionError(f"{argv} does not end. It has printed:\n{printed}")
         return CompletedProcess(argv, process.exitcode, out.read_bytes(), err.read_bytes())
 
 

@@ -37,7 +37,7 @@ def verdicts(name, text, last=None):
 
 
 def command(*arguments):
-    ran = run("course", *arguments, cwd=Path.cwd())
+    ran = run("course", *arguments, cwd=Path.cwd(), timeout_s=200)  # it may run two full checks
     assert ran.stderr == b"" and b"\x1b" not in ran.stdout
     return ran.returncode, ran.stdout.decode()
 
