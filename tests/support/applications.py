@@ -19,10 +19,14 @@ SHOP, *_ = (program for _, program in blocks(PAGE, "py"))
 
 # A uvicorn worker that is being recycled closes its idle connections, including one that it has just accepted and not
 # yet read. The tests send exactly one request per connection, so the worker can wait for that request instead.
+#
+# While that worker finishes its requests, it sends no heartbeats, so gunicorn may kill it after only 15 seconds. On a
+# busy machine, the orders that pile up after an outage take longer. A request that hangs still times out in `ask`.
 GUNICORN_CONFIG = """
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 AutoHTTPProtocol.shutdown = lambda connection: None
+timeout = 0
 """
 
 
