@@ -33,6 +33,7 @@ from ddb.errors import CorruptStore, ReadOnly, invariant
 from ddb.protocol.messages import Configuration
 from ddb.state.expiry import has_ended, was_ttl_used
 from ddb.state.history import Extract, Record
+from ddb.state.listing_cache import ListingCache
 from ddb.state.system_records import SystemRecords
 from ddb.state.table import PROGRESS_ROWS, VALUE, Row
 from ddb.storage import checkpoint_writer, range_scan, snapshot_file, sqlite_snapshot
@@ -49,6 +50,7 @@ from ddb.storage.versions import Versions
 
 PREFETCHED_AT_ONCE: Final = 512
 HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
+LISTINGS_PART: Final = 8  # the listing cache may take 1/8 of it
 PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exceed 1/4 of the memory budget
 SHORT_RANGE_KEYS: Final = 20_000  # in a longer range, the expiry index finds an expired key sooner
 REPLAY_PAUSE_FACTOR: Final = 200  # a worker pauses this many times as long while the node replays its log
@@ -63,7 +65,7 @@ class Store:
     def __init__(self, path: Path, disk: Disk, cache_bytes_max: int) -> None:
         self.path = path
         self.disk = disk
-        self.memory_bytes = cache_bytes_max  # the budget that changed rows and both caches share
+        self.memory_bytes = cache_bytes_max  # the budget that changed rows and all caches share
         self.digest = 0  # a checksum of all rows, which members compare
         self.key_count = 0  # the number of keys that exist, whether in the file or only in memory
         self.cold = False  # whether recent reads needed the file, so that `prefetch` would help
@@ -80,6 +82,7 @@ class Store:
         self.times_to_save: Callable[[], dict[str, Any]] = dict
         self._file = SnapshotFile(path, disk)
         self.versions = Versions(self._file)
+        self.listings = ListingCache(cache_bytes_max // LISTINGS_PART)
         self._file_has_rows = False
         self._rows_read = 0  # from the file, one by one
         self._gaps: Gaps = Gaps()  # ranges of deleted keys, which scans skip
@@ -118,13 +121,18 @@ class Store:
             self.key_count += 1
             if self._gaps.bounds:
                 self._gaps.split(key, self._has_many_changes)
-        self.changed.put(key, row, old)
+        self._change(key, row, old)
 
     def remove(self, key: str, old: Row) -> None:
         """Remove `key`, whose current row is `old`."""
         self.key_count -= 1
         # The None is a *tombstone*: it hides the row in the file until a checkpoint deletes that row.
-        self.changed.put(key, None, old)
+        self._change(key, None, old)
+
+    def _change(self, key: str, row: Row | None, old: Row | None) -> None:
+        self.changed.put(key, row, old)
+        if self.listings.by_form:
+            self.listings.invalidate(key)
 
     # --- checkpoints --------------------------------------------------------------------------------------------
 
@@ -337,7 +345,7 @@ class Store:
     def fit_memory(self) -> None:
         """Drop the prefetched rows, and shrink the row cache so that the store stays within its memory budget."""
         self._cache.prefetched = {}
-        self._cache.limit_to(self.memory_for_changes - self.changed.bytes)
+        self._cache.limit_to(self.memory_for_changes - self.changed.bytes - self.listings.memory_bytes)
 
     # --- the stored history (see state/history.py) --------------------------------------------------------------
 
@@ -461,6 +469,7 @@ class Store:
         self.flushing = None
         self.changed = Memtable()
         self.versions.clear()
+        self.listings.clear()
         self._expiry_index = ExpiryIndex(self._file.ends_after)
         self._gaps = Gaps()
         self._cache = RowCache(self.memory_bytes)

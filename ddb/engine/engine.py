@@ -148,6 +148,7 @@ class Engine:
         self.log_writer.free_up_space = data.ballast.give
 
         self.history = History(self.store.meta.applied, self._settings.policy, self.store)
+        self.history.read_table = self.store.listings.answer
         self.history.versions = self.store.versions.records
         self.history.version_gaps = self.store.versions.gaps
         self.history.trimmed = self.store.versions.trimmed

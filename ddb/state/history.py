@@ -156,6 +156,7 @@ class History:
         self.stored = stored
         self.on_page: Callable[[Page], object] | None = None
         self.on_reset: Callable[[int], None] | None = None
+        self.read_table = answer  # a node puts its listing cache in front of this (listing_cache.py)
         self.clock_ms: ReadClock = lambda: 0
         self.wall_ms: Callable[[], int] = lambda: 0
         self.leads_in: Callable[[int], bool] = lambda term: True
@@ -337,7 +338,7 @@ class History:
         dropped, and TooLarge if it exceeds LOOKED_AT_MAX."""
         op = command[OP]
         if op not in ("history", "at"):
-            return answer(table, command, applied, self.clock_ms)
+            return self.read_table(table, command, applied, self.clock_ms)
         floor = self.floor
         try:
             if op == "history":
@@ -458,7 +459,9 @@ class History:
             most = None
         self.check_past(rev, start, end, past_begins)
         before = self._rows_before_change(rev, start, end, most)
-        return answer(PastRows(table, before) if before else table, read, rev, self.clock_ms)
+        if before:
+            return answer(PastRows(table, before), read, rev, self.clock_ms)
+        return self.read_table(table, read, rev, self.clock_ms)
 
     def _rows_before_change(self, rev: int, start: str, end: str | None, most: int | None) -> Rows:
         """Find the keys in the range that changed after the revision `rev`, and return the rows that they had at `rev`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from ddb.errors import invariant
@@ -57,35 +58,88 @@ def scan_reply(
     table: ReadableTable, range: dict[str, Any], rev: int, clock_ms: ReadClock, most: int = SCAN_LIMIT_MAX
 ) -> tuple[bytes, int]:
     """Answer a scan with at most `most` rows. Returns the reply and the number of rows in it."""
-    limit = min(range["limit"], most)
-    keys_only = range["keys_only"]
-    in_columns = "columns" in range
-    template = ITEM_WITHOUT_VALUE if keys_only else ITEM
-    names: list[bytes] = []  # the column of keys
-    items: list[bytes] = []  # the whole items, or the column of values
-    size = 0
-    more = b"false"
-    for key, row in table.rows(range["start"], range["end"], range["reverse"], limit + 1):
-        name = quote_string(key).encode()
-        if in_columns:
-            names.append(name)
-            item = b"" if keys_only else row[VALUE]
-            size += len(name) + len(item) + ITEM_BYTES
-        else:
-            value, row_rev, created, version, _, ends_ms = row
-            ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
-            item = template % (name, value, row_rev, created, version, ttl)
-            size += len(item)
-        if len(items) == limit or (size > SCAN_BYTES_MAX and items):
-            more = b"true"
-            break
-        items.append(item)
-    end = b'],"more":%b,"rev":%d}' % (more, rev)
-    if not in_columns:
-        return _joined(b'{"ok":true,"items":[', items, end), len(items)
-    keys = b'{"ok":true,"keys":[' + b",".join(names[: len(items)])
-    reply = keys + end if keys_only else _joined(keys + b'],"values":[', items, end)
-    return reply, len(items)
+    page = ScanPage(range, clock_ms, most)
+    page.encode(table.rows(range["start"], range["end"], range["reverse"], page.room))
+    return page.reply(rev), page.count
+
+
+class ScanPage:
+    """Collects the items for the reply to one scan. It takes one item more than fits, which shows that the range has
+    more."""
+
+    def __init__(self, range: dict[str, Any], clock_ms: ReadClock, most: int = SCAN_LIMIT_MAX) -> None:
+        self.form: tuple[bool, bool] = range["keys_only"], "columns" in range
+        self.keys: list[str] = []
+        self.names: list[bytes] = []  # the column of keys; empty without `columns`
+        self.items: list[bytes] = []  # the whole items, or the column of values
+        self.with_ttl: set[str] = set()  # the keys whose items have a `ttl`
+        self.size = 0  # what counts against SCAN_BYTES_MAX
+        self.room: int = min(range["limit"], most) + 1  # how many more items it takes
+        self._clock_ms = clock_ms
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the page has taken the item that doesn't fit."""
+        return not self.room
+
+    @property
+    def count(self) -> int:
+        """The number of items in the reply."""
+        return len(self.keys) - self.is_full
+
+    def encode(self, rows: Iterable[tuple[str, Row]]) -> None:
+        """Add `rows` until the page is full."""
+        keys_only, in_columns = self.form
+        template = ITEM_WITHOUT_VALUE if keys_only else ITEM
+        keys, names, items, size, room = self.keys, self.names, self.items, self.size, self.room
+        for key, row in rows:
+            name = quote_string(key).encode()
+            if in_columns:
+                names.append(name)
+                item = b"" if keys_only else row[VALUE]
+                size += len(name) + len(item) + ITEM_BYTES
+            else:
+                value, row_rev, created, version, _, ends_ms = row
+                ttl = b""
+                if ends_ms:
+                    ttl = ttl_field(ends_ms, self._clock_ms)
+                    self.with_ttl.add(key)
+                item = template % (name, value, row_rev, created, version, ttl)
+                size += len(item)
+            keys.append(key)
+            items.append(item)
+            room -= 1
+            if not room or (size > SCAN_BYTES_MAX and len(items) > 1):
+                room = 0
+                break
+        self.size, self.room = size, room
+
+    def extend(self, keys: list[str], names: list[bytes], items: list[bytes], size: int) -> bool:
+        """Add up to `room` items that another page of this `form` has encoded. If they would exceed SCAN_BYTES_MAX,
+        this adds none and returns False, so that `encode` decides where the page ends."""
+        if self.size + size > SCAN_BYTES_MAX:
+            return False
+        self.keys += keys
+        self.names += names
+        self.items += items
+        self.size += size
+        self.room -= len(keys)
+        return True
+
+    @staticmethod
+    def size_of(names: list[bytes], items: list[bytes]) -> int:
+        """How much these items add to `size`."""
+        return sum(map(len, items)) + sum(map(len, names)) + ITEM_BYTES * len(names)
+
+    def reply(self, rev: int) -> bytes:
+        """The reply, at the revision `rev`. The page can't be used afterwards."""
+        keys_only, in_columns = self.form
+        del self.names[self.count :], self.items[self.count :]
+        end = b'],"more":%b,"rev":%d}' % (b"true" if self.is_full else b"false", rev)
+        if not in_columns:
+            return _joined(b'{"ok":true,"items":[', self.items, end)
+        keys = b'{"ok":true,"keys":[' + b",".join(self.names)
+        return keys + end if keys_only else _joined(keys + b'],"values":[', self.items, end)
 
 
 def _joined(start: bytes, texts: list[bytes], end: bytes) -> bytes:

@@ -1,0 +1,168 @@
+"""The listing cache: items that `scan` has encoded, kept for the next listing of the same keys.
+
+Finding and encoding a key takes about 2 µs, and copying its encoded item takes a twentieth of that. The cache keeps
+*runs*: the items of up to RUN_KEYS neighbouring keys. A listing takes what it can from runs, and reads the rest from
+the table.
+
+Invariants:
+- A run has every key of its range as the table has it now. `Store` calls `invalidate` for each key that it changes,
+  and `clear` when it replaces all of them.
+- No run has an item with a `ttl`, because that field changes with the clock.
+- Only a listing that begins among keys that were listed lately adds runs. So an export leaves the memory to the rows
+  that gets need.
+- The state machine never reads the cache, so it can't make the members' data differ.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left, bisect_right, insort
+from collections import defaultdict
+from typing import Any, Final, NamedTuple
+
+from ddb.protocol.commands import KEY_BYTES_MAX
+from ddb.protocol.grammar import OP, RANGE, Command
+from ddb.state.expiry import ReadClock
+from ddb.state.queries import ScanPage, answer
+from ddb.state.table import ReadableTable
+
+RUN_KEYS: Final = 64
+RUN_BYTES: Final = 600  # the memory of a run without keys, besides its bounds
+ITEM_OVERHEAD_BYTES: Final = 64  # the memory of an item in a run, besides its key and its encoded text
+NO_END: Final = chr(sys.maxunicode) * 2 * KEY_BYTES_MAX  # sorts after every key, and after every bound of a request
+
+
+class Run(NamedTuple):
+    """All keys from `start` up to but not including `end`. The other fields are those of a `ScanPage`."""
+
+    start: str
+    end: str
+    keys: list[str]
+    names: list[bytes]
+    items: list[bytes]
+    size: int
+
+    @property
+    def memory_bytes(self) -> int:
+        bounds = 4 * len(self.start) + (0 if self.end is NO_END else 4 * len(self.end))
+        return (
+            RUN_BYTES + bounds + self.size + sum(map(sys.getsizeof, self.keys)) + ITEM_OVERHEAD_BYTES * len(self.keys)
+        )
+
+
+class Runs:
+    """Runs that don't overlap, all encoded in the same form."""
+
+    def __init__(self) -> None:
+        self.memory_bytes = 0
+        self._starts: list[str] = []  # sorted
+        self._by_start: dict[str, tuple[Run, int]] = {}
+
+    def covering(self, key: str) -> Run | None:
+        """The run whose range includes `key`, whether or not that key exists."""
+        if index := bisect_right(self._starts, key):
+            run, _ = self._by_start[self._starts[index - 1]]
+            if key < run.end:
+                return run
+        return None
+
+    def next_start(self, key: str) -> str:
+        """The start of the first run after `key`."""
+        index = bisect_right(self._starts, key)
+        return self._starts[index] if index < len(self._starts) else NO_END
+
+    def add(self, run: Run) -> None:
+        """Add `run`, and join it with short neighbours. Otherwise short listings would leave thousands of tiny runs."""
+        index = bisect_left(self._starts, run.start)
+        for start in self._starts[max(index - 1, 0) : index + 1]:
+            neighbour, _ = self._by_start[start]
+            a, b = (neighbour, run) if start < run.start else (run, neighbour)
+            if a.end == b.start and len(a.keys) + len(b.keys) <= RUN_KEYS:
+                self.remove(neighbour)
+                run = Run(a.start, b.end, a.keys + b.keys, a.names + b.names, a.items + b.items, a.size + b.size)
+        insort(self._starts, run.start)
+        self._by_start[run.start] = run, (memory_bytes := run.memory_bytes)
+        self.memory_bytes += memory_bytes
+
+    def remove(self, run: Run) -> None:
+        del self._starts[bisect_left(self._starts, run.start)]
+        _, memory_bytes = self._by_start.pop(run.start)
+        self.memory_bytes -= memory_bytes
+
+
+class ListingCache:
+    """The runs of one table. If they would take more than `bytes_max`, the cache starts again empty."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget everything."""
+        self.by_form: defaultdict[tuple[bool, bool], Runs] = defaultdict(Runs)
+        self._listed: list[tuple[str, str]] = []  # the start and the last key of recent listings, sorted
+        self._listed_bytes = 0  # about how much memory their runs would take
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of all runs."""
+        return sum([runs.memory_bytes for runs in self.by_form.values()])
+
+    def invalidate(self, key: str) -> None:
+        """Drop the runs that a change of `key` makes wrong."""
+        for runs in self.by_form.values():
+            if run := runs.covering(key):
+                runs.remove(run)
+
+    def answer(self, table: ReadableTable, command: Command, rev: int, clock_ms: ReadClock) -> bytes:
+        """The same as `queries.answer`, but an ascending scan uses the cache."""
+        if command[OP] != "scan" or command[RANGE]["reverse"]:
+            return answer(table, command, rev, clock_ms)
+        page = ScanPage(command[RANGE], clock_ms)
+        self._fill(page, table, command[RANGE])
+        return page.reply(rev)
+
+    def _fill(self, page: ScanPage, table: ReadableTable, range: dict[str, Any]) -> None:
+        start = at = range["start"]
+        end = NO_END if range["end"] is None else range["end"]
+        index = bisect_right(self._listed, (start, NO_END))
+        is_repeated = index > 0 and start <= self._listed[index - 1][1]
+        runs = self.by_form[page.form] if is_repeated else self.by_form.get(page.form) or Runs()
+        has_grown = False
+        while at < end and not page.is_full:
+            run = runs.covering(at)
+            upto = min(run.end if run else runs.next_start(at), end)
+            if not (run and _copy(run, at, upto, page)):
+                first = len(page.keys)
+                page.encode(table.rows(at, None if upto is NO_END else upto, False, page.room))
+                if is_repeated and not run:
+                    _keep(page, first, at, page.keys[-1] + "\0" if page.is_full else upto, runs)
+                    has_grown = True
+            at = upto
+        if not is_repeated:
+            last = page.keys[page.count - 1] if page.keys else start
+            self._listed.insert(index, (start, last))
+            self._listed_bytes += page.size + RUN_BYTES + len(start)
+        if self._listed_bytes > self.bytes_max or (has_grown and self.memory_bytes > self.bytes_max):
+            self.clear()
+
+
+def _copy(run: Run, start: str, end: str, page: ScanPage) -> bool:
+    """Add the items of `run` from `start` up to `end` to `page`. Returns False if they have too many bytes for it."""
+    if start == run.start and end == run.end and len(run.keys) <= page.room:
+        return page.extend(run.keys, run.names, run.items, run.size)
+    first = bisect_left(run.keys, start)
+    part = slice(first, min(bisect_left(run.keys, end), first + page.room))
+    names, items = run.names[part], run.items[part]
+    return page.extend(run.keys[part], names, items, page.size_of(names, items))
+
+
+def _keep(page: ScanPage, first: int, start: str, end: str, runs: Runs) -> None:
+    """Cut the items of `page` from the index `first` on into runs. They are all keys from `start` up to `end`."""
+    while start < end:
+        part = slice(first, first := first + RUN_KEYS)
+        keys, names, items = page.keys[part], page.names[part], page.items[part]
+        upto = page.keys[first] if first < len(page.keys) else end
+        if page.with_ttl.isdisjoint(keys):
+            runs.add(Run(start, upto, keys, names, items, page.size_of(names, items)))
+        start = upto
