@@ -116,6 +116,18 @@ def test_users_may_do_what_their_rights_allow(cluster: Cluster, dialect: str, ro
     check(cluster, cluster.leader() if role == "leader" else cluster.followers()[0], DIALECTS[dialect])
 
 
+def test_a_cached_listing_shows_a_user_only_the_keys_that_it_may_read(cluster: Cluster) -> None:
+    node = cluster.leader()
+    for key in ("o-secret", "p/listed", "q-secret"):
+        assert node.ask(op="put", key=key, value=1)["ok"]
+    with connect(cluster, node, by_frames, "reader") as talk:
+        uncached = talk.ask(op="txn", then=[{"op": "scan", "prefix": "p/"}])["results"][0]["items"]
+        for _ in range(3):
+            assert "q-secret" in [item["key"] for item in node.ask(op="scan")["items"]]
+            assert talk.ask(op="scan", prefix="p/")["items"] == uncached
+            assert talk.ask(op="scan")["error"] == "forbidden"
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_write_that_is_forbidden_does_not_go_into_the_log(cluster: Cluster, role: str) -> None:
     node = cluster.leader() if role == "leader" else cluster.followers()[0]

@@ -1,4 +1,4 @@
-"""Bugs of linearizable reads (ReadIndex, dissertation §6.4)."""
+"""Bugs of linearizable reads (ReadIndex, dissertation §6.4), and of the listing cache."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from tests.mutants.planting import Mutant, mutant
 
 LEAD = "ddb.replication:Leadership."
 MEMBER = "ddb.replica.reads:Reads."
+CACHE = "ddb.state.listing_cache:"
+COMPARED = "state/test_listing_cache.py::test_cached_listings_equal_uncached_ones_whatever_happens"
 INDEX = "ddb.read_index:ReadIndex."
 
 READS: list[Mutant] = [
@@ -100,5 +102,37 @@ READS: list[Mutant] = [
         "return majority_agrees and",
         "return False and",
         claim="replica/test_replica.py::test_a_follower_with_a_mismatched_digest_stops_serving_reads_and_cannot_campaign",
+    ),
+    mutant(
+        "a deletion leaves its cached run",
+        "only a put invalidates, so listings still show a deleted key",
+        "ddb.store:Store._change",
+        "if self.listings.by_form:",
+        "if self.listings.by_form and row:",
+        claim=COMPARED,
+    ),
+    mutant(
+        "a new key leaves its cached run",
+        "only a key that the run has invalidates it, so listings miss a new key",
+        CACHE + "ListingCache.invalidate",
+        "if run := runs.covering(key):",
+        "if (run := runs.covering(key)) and key in run.keys:",
+        claim=COMPARED,
+    ),
+    mutant(
+        "a snapshot leaves the cached runs",
+        "listings show the data from before a snapshot was installed",
+        "ddb.store:Store._load",
+        "self.listings.clear()",
+        "pass",
+        claim=COMPARED,
+    ),
+    mutant(
+        "a ttl is cached",
+        "listings show the time that a key had left when it was first listed",
+        CACHE + "_keep",
+        "if page.with_ttl.isdisjoint(keys):",
+        "if True:",
+        claim=COMPARED,
     ),
 ]
