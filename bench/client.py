@@ -38,8 +38,11 @@ class Row:
 
 ROWS = {
     "put": Row("`db.put`", "put", ""),
+    "put_once": Row("`db.put` with `exactly_once`", "put", "{speed:.2f}× single puts"),
+    "new_client": Row("connect, put and close", "put", "{speed:.2f}× single puts"),
+    "new_client_once": Row("connect, put and close with `exactly_once`", "new_client", "{speed:.2f}× without it"),
     "pipeline": Row("puts in a pipeline", "put", "{speed:.2f}× single puts"),
-    "pipeline_once": Row("the same with `exactly_once`", "pipeline", "{speed:.2f}× a pipeline"),
+    "pipeline_once": Row("puts in a pipeline with `exactly_once`", "pipeline", "{speed:.2f}× a pipeline"),
     "update": Row("`db.update`", "pipeline", "{speed:.2f}× a pipeline"),
     "import": Row("`ddb import`", "pipeline", "{speed:.2f}× a pipeline"),
 }

@@ -32,10 +32,25 @@ class Turn:
     seconds: float
     warm_up_s: float
 
-    def put(self) -> float:
+    def put(self, exactly_once: bool = False) -> float:
         keys = itertools.cycle(self._keys())
-        with self._connect() as db:
+        with self._connect(exactly_once) as db:
             return self._calls_per_s(lambda: db.put(next(keys), self.value))
+
+    def put_once(self) -> float:
+        return self.put(exactly_once=True)
+
+    def new_client(self, exactly_once: bool = False) -> float:
+        keys = itertools.cycle(self._keys())
+
+        def connect_put_close() -> None:
+            with self._connect(exactly_once) as db:
+                db.put(next(keys), self.value)
+
+        return self._calls_per_s(connect_put_close)
+
+    def new_client_once(self) -> float:
+        return self.new_client(exactly_once=True)
 
     def get(self) -> float:
         keys = itertools.cycle(self._keys())

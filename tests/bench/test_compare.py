@@ -106,9 +106,12 @@ def test_the_transaction_and_watch_benchmarks_measure_every_row(tmp_path: Path) 
 
 
 def test_bulk_writes_are_compared_by_speed() -> None:
-    rates = dict(zip(client.ROWS, (1000, 20_000, 10_000, 50_000, 30_000), strict=True))
+    rates = dict(zip(client.ROWS, (1000, 900, 400, 200, 20_000, 10_000, 50_000, 30_000), strict=True))
     assert [row[1:] for row in rows_of(client.table_of({"ddb": rates}))[1:]] == [
         ["1,000", ""],
+        ["900", "0.90× single puts"],
+        ["400", "0.40× single puts"],
+        ["200", "0.50× without it"],
         ["20,000", "20.00× single puts"],
         ["10,000", "0.50× a pipeline"],
         ["50,000", "2.50× a pipeline"],
