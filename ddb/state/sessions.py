@@ -43,10 +43,11 @@ _KIND: Final = "session/"
 
 @dataclass(slots=True)
 class Session:
-    """One session. `rev` is the last revision that used it, `forgotten` the highest seq whose reply was dropped, and
-    `owner` the id of its user, or 0. `replies` maps each seq to its reply, `bytes` is their total size, and `seqs` is
-    a heap of their seqs."""
+    """One session. `name` is the name of its record, `rev` the last revision that used it, `forgotten` the highest seq
+    whose reply was dropped, and `owner` the id of its user, or 0. `replies` maps each seq to its reply, `bytes` is
+    their total size, and `seqs` is a heap of their seqs."""
 
+    name: str
     rev: int
     forgotten: int = 0
     owner: int = 0
@@ -71,7 +72,7 @@ class Sessions:
                 if seq:
                     replies.append((client, seq[0], value))
                 else:
-                    self._sessions[client] = Session(*decode_trusted(value))
+                    self._sessions[client] = Session(name, *decode_trusted(value))
         for client, number, reply in replies:
             session = self._sessions[client]
             session.replies[number] = reply
@@ -116,7 +117,7 @@ class Sessions:
             raise Overloaded(
                 f"There are {SESSIONS_MAX} sessions already; close some, or wait until unused ones expire."
             )
-        self._sessions[rev] = session = Session(rev, owner=owner)
+        self._sessions[rev] = session = Session(f"{_KIND}{rev}", rev, owner=owner)
         self._counts[owner] += 1
         self._note_change(rev, session)
 
@@ -130,8 +131,8 @@ class Sessions:
         self._counts[session.owner] -= 1
         self._count_long(client, 0)
         for seq in session.replies:
-            self._records.set(f"{_KIND}{client}/{seq}", None)
-        self._records.set(f"{_KIND}{client}", None)
+            self._records.set(f"{session.name}/{seq}", None)
+        self._records.set(session.name, None)
         return True
 
     def close_all(self, owner: int) -> None:
@@ -196,32 +197,32 @@ class Sessions:
         while session.replies and (
             len(session.replies) >= REPLIES_MAX or session.bytes + len(reply) > REPLIES_BYTES_MAX
         ):
-            self._forget_lowest(client, session)
+            self._forget_lowest(session)
         session.replies[seq] = reply
         heappush(session.seqs, seq)
         session.bytes += len(reply)
         session.rev = rev
-        self._records.set(f"{_KIND}{client}/{seq}", reply)
+        self._records.set(f"{session.name}/{seq}", reply)
         self._note_change(client, session)
         while self._long_bytes > LONG_REPLIES_BYTES_MAX:
             oldest = next(iter(self._long))
-            self._forget_lowest(oldest, self._sessions[oldest])  # a session with a long reply stores no other
+            self._forget_lowest(self._sessions[oldest])  # a session with a long reply stores no other
             self._note_change(oldest, self._sessions[oldest])
 
     def save(self) -> None:
         """Write the records of the sessions that have changed. Call it at the end of each batch, which may have changed
         one session many times."""
-        for client, session in self._unsaved.items():
+        for session in self._unsaved.values():
             owner = b",%d" % session.owner if session.owner else b""
-            self._records.set(f"{_KIND}{client}", b"[%d,%d%b]" % (session.rev, session.forgotten, owner))
+            self._records.set(session.name, b"[%d,%d%b]" % (session.rev, session.forgotten, owner))
         self._unsaved.clear()
 
-    def _forget_lowest(self, client: int, session: Session) -> None:
+    def _forget_lowest(self, session: Session) -> None:
         lowest = heappop(session.seqs)
         session.bytes -= len(session.replies.pop(lowest))
         if lowest > session.forgotten:
             session.forgotten = lowest
-        self._records.set(f"{_KIND}{client}/{lowest}", None)
+        self._records.set(f"{session.name}/{lowest}", None)
 
     def _count_long(self, client: int, size: int) -> None:
         """Update the accounting of long replies (above REPLIES_BYTES_MAX), now that the session `client` stores `size`

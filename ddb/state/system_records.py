@@ -31,7 +31,7 @@ Records = dict[str, bytes | None]
 
 def record_checksum(name: str, value: bytes) -> int:
     """The CRC-32 of a record's name and value. A line feed separates them, because compact JSON never contains one."""
-    return crc32(b"%b\n%b" % (name.encode(), value))
+    return crc32(name.encode() + b"\n" + value)
 
 
 class SystemRecords:

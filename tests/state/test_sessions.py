@@ -397,3 +397,16 @@ def test_the_client_repeats_an_open_write_elsewhere_with_its_seq() -> None:
         assert end.value["value"] == 1
     assert [numbers for _, numbers in asked] == [(3, 5)] * 3
     assert {address for address, _ in asked} == {"a:1", "b:1"}
+
+
+def test_sessions_have_the_same_digest_as_in_release_5_9(db: MemoryMachine) -> None:
+    """The members of a mixed cluster compare digests, so the names and checksums of records must not change."""
+    clients = [db.open(), db.open()]
+    for seq in range(1, 100):
+        for client in clients:
+            db.ask("put", key='"\\😀', value=['"\\\n', 10**30], client=client, seq=seq)
+        if seq == 80:
+            db.restore()
+    db.ask("txn", then=[{"op": "get", "key": '"\\😀'}], client=clients[0], seq=100)
+    db.ask("session_close", client=clients[1])
+    assert db.table.digest == 9443427182306449943
