@@ -113,7 +113,8 @@ class Search(MemoryMachine):
         if self.rng.random() < 0.2:
             read = ["at", max(self.history.floor, self.machine.applied - self.rng.randrange(3)), read]
         replies = []
-        for self.history.read_table in (self.table.listings.answer, queries.answer):
+        for read_table in (self.table.listings.answer, queries.answer):
+            self.history.read_table = read_table
             replies.append(self.history.answer(self.table, read, self.machine.applied))
         assert replies[0] == replies[1], read
 
