@@ -115,24 +115,22 @@ class Store:
             self.on_progress()
         return row
 
-    def put(self, key: str, row: Row, old: Row | None) -> None:
-        """Store `row` under `key`. `old` is the row that it replaces, or None for a new key."""
+    def put(self, key: str, row: Row | None, old: Row | None) -> None:
+        """Store `row` under `key`. `old` is the row that it replaces, or None for a new key. Every change of a key
+        passes through here."""
         if old is None:
             self.key_count += 1
             if self._gaps.bounds:
                 self._gaps.split(key, self._has_many_changes)
-        self._change(key, row, old)
+        self.changed.put(key, row, old)
+        if self.listings.by_form:
+            self.listings.invalidate(key)
 
     def remove(self, key: str, old: Row) -> None:
         """Remove `key`, whose current row is `old`."""
         self.key_count -= 1
         # The None is a *tombstone*: it hides the row in the file until a checkpoint deletes that row.
-        self._change(key, None, old)
-
-    def _change(self, key: str, row: Row | None, old: Row | None) -> None:
-        self.changed.put(key, row, old)
-        if self.listings.by_form:
-            self.listings.invalidate(key)
+        self.put(key, None, old)
 
     # --- checkpoints --------------------------------------------------------------------------------------------
 

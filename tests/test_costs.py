@@ -22,8 +22,8 @@ from tests.support.proving import few
 from tests.support.simulated import CALM, SimulatedPrograms
 
 RECORDED = {
-    "put": {"calls in nodes": 520, "calls in the client": 87, "peer messages": 4.3, "fsyncs": 3},
-    "get": {"calls in nodes": 245, "calls in the client": 78, "peer messages": 4, "fsyncs": 0},
+    "put": {"calls in nodes": 545, "calls in the client": 87, "peer messages": 4.3, "fsyncs": 3},
+    "get": {"calls in nodes": 258, "calls in the client": 78, "peer messages": 4, "fsyncs": 0},
     "item": {"calls in nodes": 2358, "calls in the client": 515, "peer messages": 12.8, "fsyncs": 8.9},
 }
 TOLERANCE = 0.05

@@ -106,7 +106,7 @@ READS: list[Mutant] = [
     mutant(
         "a deletion leaves its cached run",
         "only a put invalidates, so listings still show a deleted key",
-        "ddb.store:Store._change",
+        "ddb.store:Store.put",
         "if self.listings.by_form:",
         "if self.listings.by_form and row:",
         claim=COMPARED,
