@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from ddb import strict_json
 from ddb.errors import BadRequest
-from ddb.protocol.grammar import INNER, KEY, OP, PUT_VALUE, WRAPPERS, Command, is_plain_put
+from ddb.protocol.grammar import INNER, KEY, OP, PLAIN_PUT_LENGTH, PUT_VALUE, WRAPPERS, Command
 from ddb.protocol.messages import (
     Append,
     AppendReply,
@@ -152,10 +152,12 @@ def with_text(command: Command, entry: bytes) -> Command:
         head = strict_json.encode(command[:INNER])[:-1] + b","
         if entry.startswith(head):
             return [*command[:INNER], with_text(command[INNER], entry[len(head) : -1])]
-    elif is_plain_put(command):
+    elif command[OP] == "put":
         head = b'["put",%b,' % strict_json.encode_string(command[KEY])
-        if entry.startswith(head):
-            return ["put", command[KEY], entry[len(head) : -1]]
+        options = command[PLAIN_PUT_LENGTH:]
+        tail = b",%b]" % strict_json.encode(*options) if options else b"]"
+        if entry.startswith(head) and entry.endswith(tail):
+            return ["put", command[KEY], entry[len(head) : -len(tail)], *options]
     return command
 
 

@@ -168,13 +168,15 @@ def test_authenticated_puts_have_the_same_effect_on_the_fast_and_slow_paths(late
 
 @pytest.mark.parametrize("value", ['"\\\0😀' * 20_000, [10**30, {"é": None}] * 5000], ids=["text", "list"])
 @pytest.mark.parametrize("session", [{}, {"client": 2, "seq": 3}], ids=["alone", "session"])
+@pytest.mark.parametrize(
+    "options", [{}, {"lease": 1}, {"ttl": 1.5, "keep_ttl": True}, {"if": [{"key": '"],😀', "value": [{"if": 1e300}]}]}]
+)
 def test_a_large_value_in_an_authenticated_put_round_trips_through_the_log_codec(
-    value: Any, session: dict[str, int]
+    value: Any, session: dict[str, int], options: dict[str, Any]
 ) -> None:
-    entry, command = prepare({"op": "put", "key": 'a"😀', "value": value, **session}, user=7)
+    entry, command = prepare({"op": "put", "key": 'a"😀', "value": value, **session, **options}, user=7)
     assert codec.decode_batch(codec.encode_batch(1, 1, 0, [entry]).data).commands == [command]
-    entry, _ = prepare({"op": "put", "key": "a", "value": value, "lease": 1, **session}, user=7)
-    assert codec.with_text(strict_json.decode_trusted(entry), entry) == strict_json.decode_trusted(entry)
+    assert codec.with_text(strict_json.decode_trusted(entry), entry) == command
 
 
 def test_a_command_without_a_permission_rule_is_denied_to_non_admins() -> None:
