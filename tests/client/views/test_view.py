@@ -277,6 +277,19 @@ def test_no_reader_can_change_what_the_others_see(do: Program, db: Any, client: 
     assert view.get(P + "missing", default) is default
 
 
+@pytest.mark.parametrize("length", [1, 16, 17, 100])
+def test_a_copy_shares_no_list_or_dict_at_any_length(do: Program, db: Any, client: ddb.Client, length: int) -> None:
+    flat = {str(number): number for number in range(length)}
+    value = {**flat, "flat": flat, "list": [*flat, [*flat], {"deep": [b"\xff"]}]}
+    client.put(P + "a", value)
+    view = do(db.view(P))
+    for read in (view[P + "a"], view.get(P + "a"), *view.values()):
+        assert read == value
+        for part in (read["list"][-1]["deep"], read["list"][-1], read["list"][-2], read["list"], read["flat"], read):
+            part.clear()
+    assert view[P + "a"] == value
+
+
 def test_a_fallback_is_copied_and_may_hold_any_object(do: Program, server: FakeServer) -> None:
     server.answer = lambda _: {"ok": False, "error": "no_leader", "message": "No leader.", "retry": True}
     marker = object()

@@ -17,7 +17,6 @@ Invariants:
 from __future__ import annotations
 
 import copy
-import marshal
 import math
 import threading
 import weakref
@@ -40,6 +39,7 @@ PIN_S: Final = 1.0
 PIN_PER_KEY_S: Final = 5e-5  # a pin lasts this much longer for each key, because its caller must look all of them up
 CHECK_S: Final = 1.0  # how often a read checks that the background thread still runs
 WATCH_S: Final = 0.01  # `wait` gives the watch this long to send a revision, before it has the view ask for it
+SHORT_LENGTH: Final = 16  # in a longer list or dict, it pays to check in C whether anything is nested
 _CONTAINERS: Final = frozenset({list, dict})
 
 
@@ -91,7 +91,7 @@ class View(Mapping[str, Any]):
         if outside := [key for key in fallback or () if not (isinstance(key, str) and key.startswith(follower.prefix))]:
             raise BadRequest(f"The key {outside[0]!r} in `fallback` must begin with the prefix {follower.prefix!r}.")
         self._db.enter(follower)
-        follower.open(timeout_s, read == "stale", None if fallback is None else _copies(dict(fallback)))
+        follower.open(timeout_s, read == "stale", None if fallback is None else _copy(dict(fallback)))
         resume_after_fork(follower)
         return self
 
@@ -170,11 +170,11 @@ class View(Mapping[str, Any]):
 
     def items(self) -> ItemsView[str, Any]:
         """Return a consistent snapshot of the (key, value) pairs."""
-        return _copies(self._values()).items()
+        return self.copy().items()
 
     def values(self) -> ValuesView[Any]:
         """Return a consistent snapshot of the values."""
-        return _copies(self._values()).values()
+        return self.copy().values()
 
     def copy(self) -> dict[str, Any]:
         """Return a snapshot as a plain `dict`. Use it to read several keys consistently.
@@ -184,7 +184,8 @@ class View(Mapping[str, Any]):
         ...     limits.copy()
         {'limits/high': 9, 'limits/low': 1}
         """
-        return _copies(self._values())
+        values: dict[str, Any] = _copy(self._values())
+        return values
 
     @property
     def rev(self) -> int:
@@ -313,20 +314,13 @@ class View(Mapping[str, Any]):
 
 
 def _copy(value: Any) -> Any:
-    """Return a deep copy of the lists and dicts in `value`."""
-    try:
-        return marshal.loads(marshal.dumps(value, 2))  # later versions spend time on finding shared objects
-    except ValueError:  # a fallback may hold objects of any class
-        if type(value) is dict:
-            return {name: _copy(inner) for name, inner in value.items()}
-        return [*map(_copy, value)] if type(value) is list else value
-
-
-def _copies(values: dict[str, Any]) -> dict[str, Any]:
-    """Like `_copy` for all keys of a view, but faster."""
-    if _CONTAINERS.isdisjoint(map(type, values.values())):
-        return values.copy()
-    return dict(zip(values, _copy([*values.values()]), strict=True))
+    """Copy the list or dict `value`, and all lists and dicts in it."""
+    is_dict = type(value) is dict
+    if len(value) > SHORT_LENGTH and _CONTAINERS.isdisjoint(map(type, value.values() if is_dict else value)):
+        return value.copy()
+    if is_dict:
+        return {name: _copy(inner) if type(inner) in _CONTAINERS else inner for name, inner in value.items()}
+    return [_copy(inner) if type(inner) in _CONTAINERS else inner for inner in value]
 
 
 def _caller() -> object:
