@@ -29,7 +29,7 @@ on_linux = pytest.mark.skipif(not HAS_PROC, reason="only Linux tells the figures
 
 def measured(directory: Path, part: str, names: str = "ddb", *more: str) -> dict[str, list[str]]:
     """The cells of each row that a tiny run of `part` prints, by the row's title."""
-    forked = part not in ("client", "lone", "command", "queues,lists", "overload", "listings", "reads")
+    forked = part not in ("client", "lone", "command", "queues,lists", "overload", "listings", "reads", "interfaces")
     output = output_of("compare", directory, *TINY, "--databases", names, "--only", part, *more, forked=forked)
     return {title: cells for title, *cells in rows_of(output)}
 
@@ -86,6 +86,13 @@ def test_the_reads_benchmark_measures_each_read_method(tmp_path: Path) -> None:
     rows = measured(tmp_path, "reads", "ddb,etcd" if shutil.which("etcd") else "ddb")
     titles = ("`dict(db.items())`, 30 texts", "`dict(db.items())`, 30 records", "first load of a view of those records")
     assert all(number(rows[title][0]) > 0 for title in (*titles, "a watch catches up on 30 texts"))
+
+
+@pytest.mark.release
+def test_the_interfaces_benchmark_measures_each_interface(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "interfaces")
+    titles = ("blocking: transact, 7", "asyncio: scan, 30", "command: import, 30", "HTTP: history, 7")
+    assert all(number(rows[title][0]) > 0 for title in titles)
 
 
 @pytest.mark.slow
