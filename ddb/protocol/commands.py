@@ -53,6 +53,7 @@ SCAN_LIMIT_MAX: Final = 10_000
 # A scan stops with `more: true` before its items exceed this many bytes. It returns its first item at any size.
 SCAN_BYTES_MAX: Final = 4 << 20
 HISTORY_LIMIT_MAX: Final = 1000
+END_OF_KEY: Final = "\0"  # a key with this ending is the end of the range that has only this key
 
 TTL_MS_MAX: Final = 365 * 24 * 3600 * 1000  # the longest time to live of a lease or a key: one year
 WHOLE_MAX: Final = 2**53  # larger integers lose precision in languages that read JSON numbers as floats

@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
-from ddb.protocol.commands import HISTORY_LIMIT_MAX, SCAN_BYTES_MAX, prepare_read, whole
+from ddb.protocol.commands import END_OF_KEY, HISTORY_LIMIT_MAX, SCAN_BYTES_MAX, prepare_read, whole
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
 from ddb.protocol.messages import Batch
 from ddb.protocol.queue_keys import QUEUES, folder_end
@@ -62,7 +62,6 @@ RECORD_ROW: Final = 2
 RECORD_SESSION: Final = 3
 RECORD_AT: Final = 5
 
-END_OF_KEY: Final = "\0"  # a key with this ending is the end of the range that has only this key
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
 VERSIONS_MAX: Final = 10  # how many changes of each key outlast the history (storage/versions.py)

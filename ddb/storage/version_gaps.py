@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from itertools import chain, groupby
 from typing import Final
 
-from ddb.state.history import END_OF_KEY
+from ddb.protocol.commands import END_OF_KEY
 from ddb.storage import sqlite_times
 from ddb.util.prefix import common_prefix, folder_of
 

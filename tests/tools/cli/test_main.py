@@ -899,6 +899,12 @@ def test_a_command_loads_only_what_it_needs(server: FakeServer) -> None:
     }
 
 
+def test_an_import_does_not_load_the_state_machine() -> None:
+    code = "import sys, ddb.tools.cli.import_export.import_data; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], env=environment(), text=True, timeout=30).split()
+    assert "ddb.tools.cli.keys.undo" in loaded and "ddb.state.kv" not in loaded
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["ddb", "ddb-node", "ddb-registry"])
 def test_the_launchers_work_from_any_directory_and_through_links(launcher: str, tmp_path: Path) -> None:

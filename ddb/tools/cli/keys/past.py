@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
 from ddb.errors import Compacted, Forbidden
+from ddb.protocol.commands import END_OF_KEY
 from ddb.protocol.recipe_lines import ROOT
-from ddb.state.history import END_OF_KEY
 from ddb.tools.cli import calls
 from ddb.tools.cli.advice import command_line
 from ddb.tools.cli.console import UsageError

@@ -32,7 +32,6 @@ from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
 from ddb.protocol.commands import OPERATIONS_MAX, WHOLE_MAX
 from ddb.protocol.queue_keys import QUEUES
 from ddb.protocol.recipe_lines import ROOT
-from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
 from ddb.tools.cli.advice import command_line, option
 from ddb.tools.cli.arguments import Argument, command, utf8
 from ddb.tools.cli.confirmation import YES, confirm
@@ -74,6 +73,7 @@ from ddb.tools.cli.keys.undo_plan import (
 from ddb.tools.cli.progress import Progress, weight
 from ddb.util.plural import plural
 from ddb.util.prefix import common_prefix, folder_of
+lazy from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
 
 STEP_BYTES: Final = 8 << 20
 LATE_S: Final = 1.0  # if a step takes longer, its keys that expire get their time again

@@ -13,9 +13,8 @@ import pytest
 
 from ddb import strict_json
 from ddb.protocol.codec import encode_batch
-from ddb.protocol.commands import prepare, prepare_read
+from ddb.protocol.commands import END_OF_KEY, prepare, prepare_read
 from ddb.protocol.grammar import timed
-from ddb.state.history import END_OF_KEY
 from ddb.storage import bursts, sqlite_versions, versions
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli import main
