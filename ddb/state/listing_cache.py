@@ -1,8 +1,7 @@
 """The listing cache: items that `scan` has encoded, kept for the next listing of the same keys.
 
-Finding and encoding a key takes about 2 µs, and copying its encoded item takes a twentieth of that. The cache keeps
-*runs*: the items of up to RUN_KEYS neighbouring keys. A listing takes what it can from runs, and reads the rest from
-the table.
+Most of a listing's time goes into finding and encoding each key. So the cache keeps *runs*: the encoded items of up to
+RUN_KEYS neighbouring keys. A listing copies what it can from runs, and reads the rest from the table.
 
 Invariants:
 - A run has every key of its range as the table has it now. `Store` calls `invalidate` for each key that it changes,
@@ -27,7 +26,7 @@ from ddb.state.queries import ScanPage, answer
 from ddb.state.table import ReadableTable
 
 RUN_KEYS: Final = 64
-RUN_BYTES: Final = 600  # the memory of a run without keys, besides its bounds
+RANGE_BYTES: Final = 500  # the memory of a run without keys, or of the note about a recent listing
 ITEM_OVERHEAD_BYTES: Final = 64  # the memory of an item in a run, besides its key and its encoded text
 NO_END: Final = chr(sys.maxunicode) * 2 * KEY_BYTES_MAX  # sorts after every key, and after every bound of a request
 
@@ -44,10 +43,9 @@ class Run(NamedTuple):
 
     @property
     def memory_bytes(self) -> int:
-        bounds = 4 * len(self.start) + (0 if self.end is NO_END else 4 * len(self.end))
-        return (
-            RUN_BYTES + bounds + self.size + sum(map(sys.getsizeof, self.keys)) + ITEM_OVERHEAD_BYTES * len(self.keys)
-        )
+        """About how much memory the run takes."""
+        texts = [self.start, "" if self.end is NO_END else self.end, *self.keys]
+        return RANGE_BYTES + self.size + sum(map(sys.getsizeof, texts)) + ITEM_OVERHEAD_BYTES * len(self.keys)
 
 
 class Runs:
@@ -56,7 +54,7 @@ class Runs:
     def __init__(self) -> None:
         self.memory_bytes = 0
         self._starts: list[str] = []  # sorted
-        self._by_start: dict[str, tuple[Run, int]] = {}
+        self._by_start: dict[str, tuple[Run, int]] = {}  # each run with its `memory_bytes`
 
     def covering(self, key: str) -> Run | None:
         """The run whose range includes `key`, whether or not that key exists."""
@@ -85,6 +83,7 @@ class Runs:
         self.memory_bytes += memory_bytes
 
     def remove(self, run: Run) -> None:
+        """Drop `run`, which must be one of these."""
         del self._starts[bisect_left(self._starts, run.start)]
         _, memory_bytes = self._by_start.pop(run.start)
         self.memory_bytes -= memory_bytes
@@ -105,8 +104,8 @@ class ListingCache:
 
     @property
     def memory_bytes(self) -> int:
-        """The estimated memory of all runs."""
-        return sum([runs.memory_bytes for runs in self.by_form.values()])
+        """About how much memory the cache takes."""
+        return sum([runs.memory_bytes for runs in self.by_form.values()]) + RANGE_BYTES * len(self._listed)
 
     def invalidate(self, key: str) -> None:
         """Drop the runs that a change of `key` makes wrong."""
@@ -128,7 +127,6 @@ class ListingCache:
         index = bisect_right(self._listed, (start, NO_END))
         is_repeated = index > 0 and start <= self._listed[index - 1][1]
         runs = self.by_form[page.form] if is_repeated else self.by_form.get(page.form) or Runs()
-        has_grown = False
         while at < end and not page.is_full:
             run = runs.covering(at)
             upto = min(run.end if run else runs.next_start(at), end)
@@ -137,13 +135,13 @@ class ListingCache:
                 page.encode(table.rows(at, None if upto is NO_END else upto, False, page.room))
                 if is_repeated and not run:
                     _keep(page, first, at, page.keys[-1] + "\0" if page.is_full else upto, runs)
-                    has_grown = True
             at = upto
         if not is_repeated:
+            # Not the key beyond the page, or the next page of an export would count as repeated.
             last = page.keys[page.count - 1] if page.keys else start
             self._listed.insert(index, (start, last))
-            self._listed_bytes += page.size + RUN_BYTES + len(start)
-        if self._listed_bytes > self.bytes_max or (has_grown and self.memory_bytes > self.bytes_max):
+            self._listed_bytes += page.size + RANGE_BYTES + len(start)
+        if max(self._listed_bytes, self.memory_bytes) > self.bytes_max:
             self.clear()
 
 

@@ -183,6 +183,12 @@ def test_the_processor_time_of_a_thread_that_has_ended_counts(tmp_path: Path) ->
         server.kill()
 
 
+@pytest.mark.release
+def test_the_passes_benchmark_reads_keys_once_and_repeatedly(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "passes")
+    assert all(number(rows[title][0].split()[0]) > 0 for title in ("2,000 keys once", "100 keys 5 times"))
+
+
 @on_linux
 @pytest.mark.release
 def test_the_memory_benchmark_reports_peak_usage_for_each_workload(tmp_path: Path) -> None:

@@ -213,7 +213,7 @@ def test_exports_of_more_than_fits_take_no_memory_from_the_rows(store, form):
     for _ in range(3):
         for first in range(0, 3000, 100):
             listing(store, start=f"key{first - 1:05}\0", limit=100, **form)
-            assert store.listings.memory_bytes == 0
+            assert not store.listings.by_form and store.listings.memory_bytes < 10_000
 
 
 def test_the_row_cache_gives_up_as_much_memory_as_the_listings_take(store):
