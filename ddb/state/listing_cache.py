@@ -7,8 +7,7 @@ Invariants:
 - A run has every key of its range as the table has it now. `Store` calls `invalidate` for each key that it changes,
   and `clear` when it replaces all of them.
 - No run has an item with a `ttl`, because that field changes with the clock.
-- Only a listing that begins among keys that were listed lately adds runs. So an export leaves the memory to the rows
-  that gets need.
+- Keys become runs only when they are listed again soon. So an export leaves the memory to the rows that gets need.
 - The state machine never reads the cache, so it can't make the members' data differ.
 """
 
@@ -16,8 +15,7 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left, bisect_right, insort
-from collections import defaultdict
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from ddb.protocol.commands import KEY_BYTES_MAX
 from ddb.protocol.grammar import OP, RANGE, Command
@@ -26,13 +24,13 @@ from ddb.state.queries import ScanPage, answer
 from ddb.state.table import ReadableTable
 
 RUN_KEYS: Final = 64
-RANGE_BYTES: Final = 500  # the memory of a run without keys, or of the note about a recent listing
+RANGE_BYTES: Final = 500  # the memory of a run without keys, or of the note about a range that was read
 ITEM_OVERHEAD_BYTES: Final = 64  # the memory of an item in a run, besides its key and its encoded text
 NO_END: Final = chr(sys.maxunicode) * 2 * KEY_BYTES_MAX  # sorts after every key, and after every bound of a request
 
 
 class Run(NamedTuple):
-    """All keys from `start` up to but not including `end`. The other fields are those of a `ScanPage`."""
+    """All keys from `start` up to but not including `end`. `names`, `items` and `size` are as in a `ScanPage`."""
 
     start: str
     end: str
@@ -98,8 +96,8 @@ class ListingCache:
 
     def clear(self) -> None:
         """Forget everything."""
-        self.by_form: defaultdict[tuple[bool, bool], Runs] = defaultdict(Runs)
-        self._listed: list[tuple[str, str]] = []  # the start and the last key of recent listings, sorted
+        self.by_form: dict[tuple[bool, bool], Runs] = {}
+        self._listed: list[tuple[str, str]] = []  # the ranges that were read lately, as (start, last key), sorted
         self._listed_bytes = 0  # about how much memory their runs would take
 
     @property
@@ -117,50 +115,56 @@ class ListingCache:
         """The same as `queries.answer`, but an ascending scan uses the cache."""
         if command[OP] != "scan" or command[RANGE]["reverse"]:
             return answer(table, command, rev, clock_ms)
-        page = ScanPage(command[RANGE], clock_ms)
-        self._fill(page, table, command[RANGE])
+        range = command[RANGE]
+        page = ScanPage(range, clock_ms)
+        runs = self.by_form.get(page.form) or Runs()
+        start, end = range["start"], NO_END if range["end"] is None else range["end"]
+        while start < end and page.room:
+            run = runs.covering(start)
+            upto = min(run.end if run else runs.next_start(start), end)
+            if not (run and _copy(run, start, upto, page)):
+                size = page.size
+                keys = page.encode(table.rows(start, None if upto is NO_END else upto, False, page.room))
+                # The key beyond a full page is left out, or the next page of an export would count as repeated.
+                if not run and self._is_repeated(start, keys if page.room else keys[:-1], page.size - size):
+                    self.by_form[page.form] = runs
+                    _keep(page, keys, start, upto if page.room else keys[-1] + "\0", runs)
+                if self.memory_bytes > self.bytes_max:
+                    self.clear()
+                    runs = Runs()
+            start = upto
         return page.reply(rev)
 
-    def _fill(self, page: ScanPage, table: ReadableTable, range: dict[str, Any]) -> None:
-        start = at = range["start"]
-        end = NO_END if range["end"] is None else range["end"]
+    def _is_repeated(self, start: str, keys: list[str], size: int) -> bool:
+        """Whether `start` lies among keys that a listing has read from the table lately. If not, remember that the
+        `keys` from there on were read, and that their items had this `size`."""
         index = bisect_right(self._listed, (start, NO_END))
-        is_repeated = index > 0 and start <= self._listed[index - 1][1]
-        runs = self.by_form[page.form] if is_repeated else self.by_form.get(page.form) or Runs()
-        while at < end and not page.is_full:
-            run = runs.covering(at)
-            upto = min(run.end if run else runs.next_start(at), end)
-            if not (run and _copy(run, at, upto, page)):
-                first = len(page.keys)
-                page.encode(table.rows(at, None if upto is NO_END else upto, False, page.room))
-                if is_repeated and not run:
-                    _keep(page, first, at, page.keys[-1] + "\0" if page.is_full else upto, runs)
-            at = upto
-        if not is_repeated:
-            # Not the key beyond the page, or the next page of an export would count as repeated.
-            last = page.keys[page.count - 1] if page.keys else start
-            self._listed.insert(index, (start, last))
-            self._listed_bytes += page.size + RANGE_BYTES + len(start)
-        if max(self._listed_bytes, self.memory_bytes) > self.bytes_max:
-            self.clear()
+        if index and start <= self._listed[index - 1][1]:
+            return True
+        self._listed.insert(index, (start, keys[-1] if keys else start))
+        self._listed_bytes += size + RANGE_BYTES + len(start)
+        if self._listed_bytes > self.bytes_max:  # so many keys would not fit, even if they were all listed again
+            self._listed, self._listed_bytes = [], 0
+        return False
 
 
 def _copy(run: Run, start: str, end: str, page: ScanPage) -> bool:
     """Add the items of `run` from `start` up to `end` to `page`. Returns False if they have too many bytes for it."""
     if start == run.start and end == run.end and len(run.keys) <= page.room:
-        return page.extend(run.keys, run.names, run.items, run.size)
+        return page.extend(run.names, run.items, run.size)
     first = bisect_left(run.keys, start)
     part = slice(first, min(bisect_left(run.keys, end), first + page.room))
     names, items = run.names[part], run.items[part]
-    return page.extend(run.keys[part], names, items, page.size_of(names, items))
+    return page.extend(names, items, page.size_of(names, items))
 
 
-def _keep(page: ScanPage, first: int, start: str, end: str, runs: Runs) -> None:
-    """Cut the items of `page` from the index `first` on into runs. They are all keys from `start` up to `end`."""
-    while start < end:
-        part = slice(first, first := first + RUN_KEYS)
-        keys, names, items = page.keys[part], page.names[part], page.items[part]
-        upto = page.keys[first] if first < len(page.keys) else end
-        if page.with_ttl.isdisjoint(keys):
-            runs.add(Run(start, upto, keys, names, items, page.size_of(names, items)))
+def _keep(page: ScanPage, keys: list[str], start: str, end: str, runs: Runs) -> None:
+    """Cut the last items of `page` into runs. They are those of `keys`, which are all from `start` up to `end`."""
+    at = len(page.items) - len(keys)
+    for some in [keys[first : first + RUN_KEYS] for first in range(0, len(keys), RUN_KEYS)] or [[]]:
+        part = slice(at, at := at + len(some))
+        names, items = page.names[part], page.items[part]
+        upto = end if at == len(page.items) else some[-1] + "\0"
+        if page.with_ttl.isdisjoint(some):
+            runs.add(Run(start, upto, some, names, items, page.size_of(names, items)))
         start = upto

@@ -59,8 +59,8 @@ def scan_reply(
 ) -> tuple[bytes, int]:
     """Answer a scan with at most `most` rows. Returns the reply and the number of rows in it."""
     page = ScanPage(range, clock_ms, most)
-    page.encode(table.rows(range["start"], range["end"], range["reverse"], page.room))
-    return page.reply(rev), page.count
+    keys = page.encode(table.rows(range["start"], range["end"], range["reverse"], page.room))
+    return page.reply(rev), len(keys) if page.room else len(keys) - 1
 
 
 class ScanPage:
@@ -69,7 +69,6 @@ class ScanPage:
 
     def __init__(self, range: dict[str, Any], clock_ms: ReadClock, most: int = SCAN_LIMIT_MAX) -> None:
         self.form: tuple[bool, bool] = range["keys_only"], "columns" in range
-        self.keys: list[str] = []
         self.names: list[bytes] = []  # the column of keys; empty without `columns`
         self.items: list[bytes] = []  # the whole items, or the column of values
         self.with_ttl: set[str] = set()  # the keys whose items have a `ttl`
@@ -77,21 +76,12 @@ class ScanPage:
         self.room: int = min(range["limit"], most) + 1  # how many more items it takes
         self._clock_ms = clock_ms
 
-    @property
-    def is_full(self) -> bool:
-        """Whether the page has taken the item that doesn't fit."""
-        return not self.room
-
-    @property
-    def count(self) -> int:
-        """The number of items in the reply."""
-        return len(self.keys) - self.is_full
-
-    def encode(self, rows: Iterable[tuple[str, Row]]) -> None:
-        """Add `rows` until the page is full."""
+    def encode(self, rows: Iterable[tuple[str, Row]]) -> list[str]:
+        """Add `rows` until the page has no more room. Returns the keys that were added."""
         keys_only, in_columns = self.form
         template = ITEM_WITHOUT_VALUE if keys_only else ITEM
-        keys, names, items, size, room = self.keys, self.names, self.items, self.size, self.room
+        keys: list[str] = []
+        names, items, size, room = self.names, self.items, self.size, self.room
         for key, row in rows:
             name = quote_string(key).encode()
             if in_columns:
@@ -113,17 +103,17 @@ class ScanPage:
                 room = 0
                 break
         self.size, self.room = size, room
+        return keys
 
-    def extend(self, keys: list[str], names: list[bytes], items: list[bytes], size: int) -> bool:
+    def extend(self, names: list[bytes], items: list[bytes], size: int) -> bool:
         """Add up to `room` items that another page of this `form` has encoded. If they would exceed SCAN_BYTES_MAX,
         this adds none and returns False, so that `encode` decides where the page ends."""
         if self.size + size > SCAN_BYTES_MAX:
             return False
-        self.keys += keys
         self.names += names
         self.items += items
         self.size += size
-        self.room -= len(keys)
+        self.room -= len(items)
         return True
 
     @staticmethod
@@ -132,10 +122,11 @@ class ScanPage:
         return sum(map(len, items)) + sum(map(len, names)) + ITEM_BYTES * len(names)
 
     def reply(self, rev: int) -> bytes:
-        """The reply, at the revision `rev`. The page can't be used afterwards."""
+        """The reply, at the revision `rev`. This drops the item that doesn't fit, so call it only once."""
         keys_only, in_columns = self.form
-        del self.names[self.count :], self.items[self.count :]
-        end = b'],"more":%b,"rev":%d}' % (b"true" if self.is_full else b"false", rev)
+        if not self.room:
+            del self.names[-1:], self.items[-1]
+        end = b'],"more":%b,"rev":%d}' % (b"false" if self.room else b"true", rev)
         if not in_columns:
             return _joined(b'{"ok":true,"items":[', self.items, end)
         keys = b'{"ok":true,"keys":[' + b",".join(self.names)

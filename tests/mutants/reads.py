@@ -131,7 +131,7 @@ READS: list[Mutant] = [
         "a ttl is cached",
         "listings show the time that a key had left when it was first listed",
         CACHE + "_keep",
-        "if page.with_ttl.isdisjoint(keys):",
+        "if page.with_ttl.isdisjoint(some):",
         "if True:",
         claim=COMPARED,
     ),
