@@ -25,6 +25,7 @@ import ddb
 import ddb.aio
 
 INTERFACES = ("blocking", "asyncio", "command", "HTTP")
+CALLS_MIN = 3
 PAGE = 1000  # the most changes in one page of the history
 
 Operations = dict[str, Callable[[], Any]]
@@ -66,7 +67,7 @@ async def timed(operations: Operations, seconds: float) -> dict[str, float]:
     for name, operation in operations.items():
         await done(operation())
         times: list[float] = []
-        while not times or sum(times) < seconds:
+        while len(times) < CALLS_MIN or sum(times) < seconds:
             began_at = time.perf_counter()
             await done(operation())
             times.append(time.perf_counter() - began_at)

@@ -17,13 +17,13 @@ import math
 import os
 import shlex
 import sys
+import tempfile
 import time
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final
-lazy import tempfile
 
 from ddb import strict_json
 from ddb.client.generated.client import Client
