@@ -31,8 +31,8 @@ REQUESTS: Final[dict[str, Request]] = {
     "batch": {"op": "batch", "ops": _PUTS},
     "batch with ttl": {"op": "batch", "ops": [{**put, "ttl": 0.2} for put in _PUTS]},
     "txn": {"op": "txn", "then": _PUTS},
-    "scan": {"op": "scan", "prefix": BULK},
-    "stale scan": {"op": "scan", "prefix": BULK, "read": "stale"},
+    "scan": {"op": "scan", "prefix": BULK, "reverse": True},  # the listing cache would make an ascending one cheap
+    "stale scan": {"op": "scan", "prefix": BULK, "reverse": True, "read": "stale"},
 }
 
 
