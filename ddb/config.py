@@ -342,7 +342,7 @@ class ServerParser(argparse.ArgumentParser):
             action=_Concatenate,
             dest="allow_hosts",
             metavar="NAME[,…]",
-            help="also accept this name in the HTTP Host header; IP addresses and the server's own names always work",
+            help="accept this name in the HTTP Host header, and let its web pages read and write",
         )
         self.setting(
             "--max-frame",

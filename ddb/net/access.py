@@ -26,5 +26,10 @@ class HttpHosts:
     """The hosts that a server accepts in the `Host` and `Origin` headers."""
 
     names: frozenset[str]  # this server's own host names, in lower case
-    writers: tuple[str, ...]  # web pages that were loaded from these hosts may send writes
-    pages: Collection[str] = ()  # HOST:PORT of other members, whose dashboards may read and write here
+    allowed: tuple[str, ...]  # the names in --allow-host
+    pages: Collection[str] = ()  # HOST:PORT of the members, which serve the dashboard
+
+    @property
+    def origins(self) -> tuple[str, ...]:
+        """The hosts whose web pages may read and write here."""
+        return (*self.allowed, *self.pages)

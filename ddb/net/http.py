@@ -9,13 +9,14 @@ Invariants:
   accepts such requests, so it is not used.
 - A body that is too long is refused as soon as its length is declared. The head (the request line and the headers) has
   at most 64 KiB.
+- No response may be cached. Otherwise browsers and proxies would reuse even a 404 or 410 unchecked (RFC 9111 §4.2.2).
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Generator, Mapping
+from collections.abc import Collection, Generator, Iterator, Mapping
 from dataclasses import dataclass, replace
 from email.utils import formatdate
 from functools import lru_cache
@@ -48,6 +49,9 @@ BEHIND_PROXY: Final = (
 _NO_REQUEST_LINE: Final = "Invalid request line: expected METHOD TARGET HTTP/1.1."
 _REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e\x80-\xff]+) HTTP/([0-9])\.([0-9])")
 _HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):[ \t]*+([^\x00-\x08\x0a-\x1f\x7f]*)")
+# A list is split at its commas, and each element at its semicolons, except inside quotes (RFC 9110 §5.6).
+_ELEMENT, _PARAMETER = (re.compile(rf'(?:[^{mark}"]|"(?:[^"\\]|\\.)*+"?)++') for mark in ",;")
+_WEIGHT = re.compile(r"0?\.[0-9]+|0\.?")  # any weight below 1; Java sends `q=.2`
 _ASCII: Final = bytes(range(128))
 _HEAD_END = re.compile(rb"\n\r?\n")
 _HOST = re.compile(r"(\[[^\]]*\]|[^:]*)(?::[0-9]*)?")
@@ -89,6 +93,20 @@ class Request:
         """The bearer token in the `Authorization` header, or None (RFC 6750 §2.1)."""
         kind, _, token = self.headers.get("authorization", "").partition(" ")
         return token.strip() if kind.lower() == "bearer" else None
+
+    def preference(self, media_type: str) -> tuple[float, bool]:
+        """The weight from 0 to 1 that `Accept` gives to `media_type`, and whether it names that type. The most specific
+        range counts (RFC 9110 §12.5.1)."""
+        ranges = dict(elements(self.headers.get("accept", "")))
+        for name in (media_type, media_type.partition("/")[0] + "/*", "*/*"):
+            if name in ranges:
+                weight = ranges[name].get("q", "1")
+                return float(weight) if _WEIGHT.fullmatch(weight) else 1.0, name == media_type
+        return 0.0, False
+
+    def asks_for(self, media_type: str) -> bool:
+        """Whether `Accept` names `media_type`, with a weight above 0."""
+        return all(self.preference(media_type))
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +227,7 @@ class HttpParser:
                 raise too_large(body_bytes, self._body_bytes_max)
         elif self._needs_length and head.method in ("PUT", "POST", "PATCH"):
             raise HttpError(411, f"A {head.method} request requires Content-Length or Transfer-Encoding: chunked.")
-        if head.headers.get("expect", "").lower() == "100-continue" and head.minor > 0 and not self._input:
+        if head.minor > 0 and not self._input and "100-continue" in dict(elements(head.headers.get("expect", ""))):
             self._out.append(CONTINUE)
         return (yield from self._chunked() if coding is not None else self._take(body_bytes))
 
@@ -312,6 +330,15 @@ def _parse_headers(lines: list[bytes]) -> dict[str, str]:
     return headers
 
 
+def elements(header: str) -> Iterator[tuple[str, dict[str, str]]]:
+    """The elements of a list such as `text/plain;q=0.5, */*`, each with its parameters, all in lower case."""
+    for element in _ELEMENT.findall(header.lower()):
+        name, _, rest = element.partition(";")
+        pairs = (parameter.partition("=") for parameter in _PARAMETER.findall(rest))
+        if name := name.strip():
+            yield name, {key.strip(): value.strip(' \t"') for key, _, value in pairs}
+
+
 def _refuse_foreign_host(request: Request, host_names: Collection[str]) -> None:
     """Refuse a request that was sent to another host name than this server's.
 
@@ -370,9 +397,7 @@ def redirect_to_https(start: bytes, host_names: Collection[str]) -> bytes | None
         return None
     headers = request.headers
     host = headers.get("host", "")
-    is_page = "upgrade-insecure-requests" in headers or (
-        request.path == "/" and "text/html" in headers.get("accept", "")
-    )
+    is_page = "upgrade-insecure-requests" in headers or (request.path == "/" and request.asks_for("text/html"))
     # If `host` is a proxy's own name, https:// would lead to another port, or in a circle.
     may_redirect = re.fullmatch(r"[\w.:\[\]-]+:\d+", host) and "x-forwarded-proto" not in headers
     if request.method != "GET" or request.token or not (is_page and may_redirect and _is_own(host, host_names)):
@@ -413,6 +438,7 @@ def render(response: Response, request: Request | None) -> bytes:
             lines.append(f"Content-Length: {len(body)}")
         elif request is not None and request.minor:
             lines.append("Transfer-Encoding: chunked")
+    lines.append("Cache-Control: no-store")
     lines += [f"{name}: {value}" for name, value in response.headers]
     if request is None or not request.keep_alive or body is None:
         lines.append("Connection: close")

@@ -4,8 +4,8 @@ This is the table of routes in docs/http.md, in code. Each handler turns one HTT
 native protocol. The service knows nothing of HTTP.
 
 - A string is shown as text, any other value as JSON. With `Accept: application/json` everything is JSON.
-- `ETag` is the revision of the key. A string has two forms, text and JSON, which need different tags, or a browser
-  would show the wrong one from its cache (RFC 9110 §8.8.3). So the tag of the JSON form has a leading zero.
+- `ETag` is "REV@CLUSTER", because another cluster at the same address would reuse the revisions. A string's two forms,
+  text and JSON, need different tags too (RFC 9110 §8.8.3), so the tag of the JSON form has a leading zero.
 - `If-Match` and `If-None-Match` become the condition of the write, so they are checked when the write is applied.
 - An error has the native reply as its body, and a status from `STATUS`. If waiting helps, it has `Retry-After`. With
   `forward=false`, a follower answers `not_leader`, which becomes a redirect to the leader.
@@ -28,6 +28,7 @@ from typing import Any, Final
 from urllib.parse import quote, unquote_to_bytes
 
 from ddb.errors import BadRequest, DdbError, Forbidden
+from ddb.net import http
 from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpError, NotFound, Request, Response
 from ddb.protocol.foreign_fields import ddb_word, refuse_restraint
 from ddb.protocol.operations import OPERATIONS, Action, Operation
@@ -35,13 +36,13 @@ from ddb.protocol.unknown_fields import find_near_miss
 from ddb.strict_json import decode, decode_trusted, decode_value, encode, failure
 from ddb.util.ranges import A_TIME, seconds_in
 
-_ETAG = re.compile(r'"[0-9]{1,18}"')
+_ETAG = re.compile(r'(W/)?("[^"]*")')
+_REVISION = re.compile(r'"([0-9]{1,18})(@.*)?"')
 _ANY_ETAGS = re.compile(r'(?>[ \t,]*+(?:W/)?"[^"]*+")++[ \t,]*')
 _FIELD_NAME = re.compile(r'(?<![\w-])([\w-]++)(?:"\s*:|=)')  # matches a field name in JSON or in form data
 # Matches the values of Content-Encoding that mean a compressed or encoded body. Unknown values are let through, because
 # some clients wrongly put a charset in that header.
 _CODING = re.compile(r"gzip|deflate|compress|zstd|\bbr\b|aes|base64", re.IGNORECASE)
-_CHARSET = re.compile(r';\s*charset="?([^";\s]+)')
 ANY_REV: Final = "any_rev"
 """The internal request field for an `If-Match` header that lists several revisions.
 
@@ -92,8 +93,7 @@ class NativeRequest:
         status = STATUS.get(content["error"], 500)
         if status == 504 and self.source.method in ("GET", "HEAD"):
             status = 503  # a read that timed out has changed nothing, so the client may retry it
-        accepted = self.source.headers.get("accept", "")
-        if status == 503 and self.source.path == "/watch" and "text/event-stream" in accepted:
+        if status == 503 and self.source.path == "/watch" and self.source.asks_for("text/event-stream"):
             # A browser's EventSource never reconnects after a status other than 200. So send the error as an event.
             return Response(200, b"event: error\ndata: %b\n\n" % reply, EVENTS_TYPE)
         return _failed(status, reply)
@@ -102,19 +102,25 @@ class NativeRequest:
 Handler = Callable[[Request], NativeRequest | Response]
 Routes = Mapping[str, Mapping[str, Handler]]
 """The handlers by path and method. A path that ends with a slash also matches all paths below it."""
+Suffix = Callable[[], str]
+"""Returns the part of an ETag that follows the revision."""
 
 
 # ------------------------------------------------------------------- routes
 
 
-def node_routes() -> Routes:
-    """The paths of a node."""
+def node_routes(cluster_id: Callable[[], str | None]) -> Routes:
+    """The paths of a node. `cluster_id` returns None until the node has joined a cluster."""
+
+    def suffix() -> str:
+        return f"@{(cluster_id() or '')[:8]}"
+
     return {
         "/kv": {
             "GET": operation("scan", *COMMON_FIELDS, *OPERATIONS["scan"].fields),
-            "DELETE": delete_range,
+            "DELETE": partial(delete_range, suffix),
         },
-        "/kv/": {"GET": get, "PUT": put, "DELETE": delete},
+        "/kv/": {"GET": partial(get, suffix), "PUT": partial(put, suffix), "DELETE": partial(delete, suffix)},
         "/watch": {"GET": watch},
         "/history": {"GET": operation("history", *COMMON_FIELDS, *OPERATIONS["history"].fields)},
         "/members": {"GET": operation("members")},
@@ -196,13 +202,16 @@ def refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> Non
     `allow_hosts`. The latter is needed behind a proxy that rewrites `Host`.
     """
     origin = request.headers.get("origin")
-    if origin is None:
+    if origin is None or _is_among(origin, allow_hosts):
         return
-    host = host_of(origin)
-    if host != request.headers.get("host") and not {host, host.partition(":")[0]} & set(map(str.lower, allow_hosts)):
-        raise Forbidden(
-            f"Cross-origin writes from {host[:260]!r} are not allowed. To allow them, use --allow-host NAME."
-        )
+    if origin.partition("://")[2].lower() != request.headers.get("host", "").lower():
+        raise Forbidden(f"Pages from {origin[:260]!r} may not write here. To allow them, use --allow-host NAME.")
+
+
+def _is_among(origin: str, hosts: Iterable[str]) -> bool:
+    """Whether `origin` is at one of the `hosts`. One without a port stands for all ports."""
+    host = origin.partition("://")[2].lower()
+    return not {host, host.partition(":")[0]}.isdisjoint(map(str.lower, hosts))
 
 
 def _refuse_ignored(request: Request) -> None:
@@ -276,17 +285,17 @@ def ignored_header(names: Iterable[str]) -> tuple[str, str]:
     return "X-Ddb-Ignored", ", ".join(quote(name, safe="") for name in names)
 
 
-def host_of(origin: str) -> str:
-    """HOST or HOST:PORT of an `Origin`."""
-    return origin.partition("://")[2]
-
-
-def readable_by(origin: str) -> tuple[tuple[str, str], ...]:
-    """The CORS headers that let a web page from `origin` read a response of this server (Fetch Standard §3.2)."""
+def cors_headers(request: Request, allow_hosts: Iterable[str]) -> tuple[tuple[str, str], ...]:
+    """The headers that let the page which sent `request` see the response, if it is from one of `allow_hosts`. A page
+    that may write must see the result (Fetch Standard, "CORS protocol")."""
+    origin = request.headers.get("origin")
+    if origin is None or not _is_among(origin, allow_hosts):
+        return ()
     return (
         ("Access-Control-Allow-Origin", origin),
-        ("Access-Control-Allow-Headers", "authorization, content-type"),
-        ("Vary", "Origin"),
+        ("Access-Control-Allow-Methods", "PUT, DELETE"),
+        ("Access-Control-Allow-Headers", "authorization, *"),
+        ("Access-Control-Expose-Headers", "*"),
     )
 
 
@@ -305,7 +314,7 @@ def _failed(status: int, body: bytes) -> Response:
 # ----------------------------------------------------------------- the keys
 
 
-def get(request: Request) -> NativeRequest:
+def get(suffix: Suffix, request: Request) -> NativeRequest:
     """Handle the GET of a key. Answers 304 if `If-None-Match` shows that the client has the current value."""
 
     def show(reply: bytes) -> Response:
@@ -314,13 +323,13 @@ def get(request: Request) -> NativeRequest:
             return refusal(_no_key(key))
         value = content["value"]
         is_text = isinstance(value, str)
-        as_json = not is_text or JSON_TYPE in request.headers.get("accept", "")
-        tag = f'"{"0" if is_text and as_json else ""}{content["rev"]}"'
-        version = ("X-Ddb-Version", str(content["version"]))
-        ttl = [("X-Ddb-Ttl", str(content["ttl"]))] if "ttl" in content else []
-        headers = (("ETag", tag), ("Cache-Control", "no-cache"), ("Vary", "Accept"), version, *ttl)
+        as_json = not is_text or _prefers_json(request)
+        rev = f"{'0' if is_text and as_json else ''}{content['rev']}"
+        tag = f'"{rev}{suffix()}"'
+        facts = [(f"X-Ddb-{name.title()}", str(content[name])) for name in ("rev", "version", "ttl") if name in content]
+        headers = (("ETag", tag), ("Vary", "Accept"), *facts)
         cached = request.headers.get("if-none-match", "")
-        if cached == "*" or tag in cached:
+        if cached == "*" or any(one in (tag, f'"{rev}"') for _, one in _ETAG.findall(cached)):
             return Response(304, headers=headers)
         if as_json:
             return Response(200, encode(value), JSON_TYPE, headers)
@@ -330,16 +339,17 @@ def get(request: Request) -> NativeRequest:
     return NativeRequest(request, {"op": "get", "key": key, **_query(request, *READ_FIELDS, "rev")}, show)
 
 
-def put(request: Request) -> NativeRequest:
+def put(suffix: Suffix, request: Request) -> NativeRequest:
     """Store the body. 201 if the key is new, otherwise 200. 412 if the condition does not hold."""
 
     def done(reply: bytes, content: dict[str, Any]) -> Response:
-        return Response(201 if content.get("version") == 1 else 200, reply, headers=(("ETag", f'"{content["rev"]}"'),))
+        headers = (("ETag", f'"{content["rev"]}{suffix()}"'), ("X-Ddb-Rev", str(content["rev"])))
+        return Response(201 if content.get("version") == 1 else 200, reply, headers=headers)
 
-    return _write(request, {"op": "put", "key": _key(request), "value": _value(request)}, done)
+    return _write(suffix, request, {"op": "put", "key": _key(request), "value": _value(request)}, done)
 
 
-def delete(request: Request) -> NativeRequest:
+def delete(suffix: Suffix, request: Request) -> NativeRequest:
     """Delete the key. 204, or 404 if there was none. 412 if the condition does not hold."""
 
     def done(reply: bytes, content: dict[str, Any]) -> Response:
@@ -349,10 +359,10 @@ def delete(request: Request) -> NativeRequest:
         return Response(204) if content["deleted"] else refusal(_no_key(key))
 
     key = _key(request)
-    return _write(request, {"op": "delete", "key": key}, done)
+    return _write(suffix, request, {"op": "delete", "key": key}, done)
 
 
-def delete_range(request: Request) -> NativeRequest:
+def delete_range(suffix: Suffix, request: Request) -> NativeRequest:
     """Delete all keys in a range. The operation takes no condition, so the service refuses a request with one."""
     content = {"op": "delete_range", **_query(request, *OPERATIONS["delete_range"].fields)}
     if content.get("prefix") == "" and "start" not in content:
@@ -361,7 +371,7 @@ def delete_range(request: Request) -> NativeRequest:
         raise BadRequest(
             "With `end`, neither `start` nor `end` may be empty. To delete from the first key, omit `start`."
         )
-    return _write(request, content, lambda reply, _: Response(200, reply))
+    return _write(suffix, request, content, lambda reply, _: Response(200, reply))
 
 
 def watch(request: Request) -> NativeRequest:
@@ -380,7 +390,7 @@ def watch(request: Request) -> NativeRequest:
 
 
 def _write(
-    request: Request, content: dict[str, Any], done: Callable[[bytes, dict[str, Any]], Response]
+    suffix: Suffix, request: Request, content: dict[str, Any], done: Callable[[bytes, dict[str, Any]], Response]
 ) -> NativeRequest:
     """Complete the write `content` with the conditions in the headers and the fields in the query string.
 
@@ -393,17 +403,17 @@ def _write(
 
     conditions: list[dict[str, Any]] = []
     if (tag := request.headers.get("if-match")) is not None:
-        revisions = _revisions(tag)
+        revisions = _revisions(tag, suffix())
         if tag != "*" and not revisions:
-            raise HttpError(412, 'Invalid ETag. Use a revision in double quotes, as in If-Match: "7".')
+            raise HttpError(412, 'If-Match needs an ETag of this cluster, without W/, or a revision such as "7".')
         conditions.append({"exists": True} if tag == "*" else {"rev": revisions[0]})
         if len(revisions) > 1:
             content[ANY_REV] = tuple(revisions)
     if (tag := request.headers.get("if-none-match")) is not None:
         # If-None-Match also accepts weak tags like W/"7", so drop the W/ (RFC 9110 §13.1.2).
-        revisions = _revisions(tag.replace('W/"', '"'))
+        revisions = _revisions(tag.replace('W/"', '"'), suffix())
         if tag != "*" and not (revisions and _ANY_ETAGS.fullmatch(tag)):
-            raise BadRequest('On a write, If-None-Match must be * or a list of quoted revisions, such as "7".')
+            raise BadRequest('On a write, If-None-Match needs *, ETags of this cluster, or revisions such as "7".')
         conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
     if conditions:
         content["if"] = conditions
@@ -413,8 +423,10 @@ def _write(
 
 def _value(request: Request) -> Any:
     """The value in the body: JSON if its Content-Type says so, otherwise text."""
-    content_type = request.headers.get("content-type", "").lower()
-    kind = content_type.partition(";")[0].strip()
+    types = dict(http.elements(request.headers.get("content-type", "")))
+    if len(types) > 1:
+        raise BadRequest("The request has more than one Content-Type. Send only the type of its body.")
+    kind, parameters = types.popitem() if types else ("", {})
     if kind in REFUSED_TYPES:
         raise HttpError(415, f"Content-Type {kind} is not supported. Send the value itself as the PUT body.")
     if kind == JSON_TYPE or kind.endswith("+json"):
@@ -426,7 +438,7 @@ def _value(request: Request) -> Any:
             'The body is not UTF-8. To store binary data, encode it in base64 and send {"$b64":"…"} with '
             "Content-Type: application/json."
         ) from None
-    charset = found[1] if (found := _CHARSET.search(content_type)) else "utf-8"
+    charset = parameters.get("charset", "utf-8")
     # Refuse UTF-16 and UTF-32: read as UTF-8, they would be stored with zero bytes between the letters. Ignore other
     # charsets, because some libraries label all text as ISO-8859-1.
     if charset not in ("utf-8", "utf8") and charset.startswith(("utf", "ucs")):
@@ -447,9 +459,16 @@ def _key(request: Request) -> str:
         raise BadRequest("The path is not percent-encoded UTF-8.") from None
 
 
-def _revisions(tags: str) -> list[int]:
-    """The revisions in a comma-separated list of ETags. Skips weak tags and tags that ddb can't have issued."""
-    return [int(tag[1:-1]) for tag in map(str.strip, tags.split(",")) if _ETAG.fullmatch(tag)]
+def _prefers_json(request: Request) -> bool:
+    """Whether a string should be sent as JSON. If the weights are equal, it is enough that `Accept` names that type."""
+    weight, is_named = request.preference(JSON_TYPE)
+    return weight > 0 and (weight, is_named) > (request.preference("text/plain")[0], False)
+
+
+def _revisions(tags: str, suffix: str) -> list[int]:
+    """The revisions in a list of ETags, which may lack the `suffix`. Skips weak tags and those of other servers."""
+    found = (_REVISION.fullmatch(tag) for weak, tag in _ETAG.findall(tags) if not weak)
+    return [int(one[1]) for one in found if one and one[2] in (None, suffix)]
 
 
 def _no_key(key: str) -> NotFound:

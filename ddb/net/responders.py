@@ -218,8 +218,7 @@ class HttpResponder[C: Origin](BaseResponder[C]):
         self.message = message
         if not message.keep_alive:
             self.connection.finish()
-        hosts = self.connection.hosts
-        answer = http_api.translate(self.connection.service.routes, message, (*hosts.writers, *hosts.pages))
+        answer = http_api.translate(self.connection.service.routes, message, self.connection.hosts.origins)
         if isinstance(answer, http.Response):
             self._respond(answer)
             return None
@@ -260,16 +259,14 @@ class HttpResponder[C: Origin](BaseResponder[C]):
         if self.out is None:
             self.tally[""] += 1
             # Without X-Accel-Buffering, an nginx proxy would hold the events back in its buffer.
-            headers = (("Cache-Control", "no-store"), ("X-Accel-Buffering", "no"))
-            head = http.Response(200, None, http.EVENTS_TYPE, headers)
+            head = http.Response(200, None, http.EVENTS_TYPE, (("X-Accel-Buffering", "no"),))
             self._respond(head, Event(kind, body, rev).encoded(encoding, last=True))
         return stream
 
     def _respond(self, response: http.Response, more: bytes = b"") -> None:
         if self.out is None:
-            origin = "" if self.message is None else self.message.headers.get("origin", "")
-            if http_api.host_of(origin) in self.connection.hosts.pages:  # let that page read the response (CORS)
-                response = replace(response, headers=(*response.headers, *http_api.readable_by(origin)))
+            if self.message and (cors := http_api.cors_headers(self.message, self.connection.hosts.origins)):
+                response = replace(response, headers=(*response.headers, *cors))
             if self._ignored:  # the body may be a bare value or empty, so a header names them too
                 response = replace(response, headers=(*response.headers, http_api.ignored_header(self._ignored)))
             self._finish(http.render(response, self.message) + more)

@@ -105,7 +105,7 @@ class NodeService:
         self._answered = {op: Tally({"": 0, "internal": 0}) for op in OPERATIONS}
         self.operations = OPERATIONS
         self._help = Help(TOPICS)
-        self.routes = {**node_routes(), **web.routes("index.html", lambda: server.pages)}
+        self.routes = {**node_routes(lambda: identity.cluster_id), **web.routes("index.html", lambda: server.pages)}
         self._removed_users = RemovedUsers(identity, replica, cluster.contacts.discovery, system.disk)
         self.authentication = Authentication(identity, replica, cluster.removals, self._removed_users, self.order)
         check_rights = self.authentication.check

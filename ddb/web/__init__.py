@@ -55,11 +55,7 @@ def routes(page: str, servers: Callable[[], Collection[str]] = tuple) -> Routes:
         host = request.headers.get("host", "")
         frames = "'none'" if host.startswith("[") else f"{host}/web/"  # a policy can't name an IPv6 address
         policy = POLICY.format(redirect=redirect, members=members, frames=frames)
-        headers = (
-            ("Content-Security-Policy", policy),
-            ("Referrer-Policy", "no-referrer"),
-            ("Cache-Control", "no-cache"),
-        )
+        headers = (("Content-Security-Policy", policy), ("Referrer-Policy", "no-referrer"))
         return Response(200, body, TYPES[name.rpartition(".")[2]], headers)
 
     return {"/": {"GET": show}, "/web/": {"GET": show}}

@@ -146,6 +146,8 @@ def test_a_server_answers_to_its_own_names_and_to_those_that_it_was_given() -> N
         for host, page, status in (
             (socket.gethostname(), socket.gethostname(), b"201"),
             ("db.example:80", "db.example:80", b"200"),
+            ("DB.example:80", "db.example:80", b"200"),
+            ("db.example", "db.example:3000", b"403"),
             ("proxy.example", "proxy.example", b"200"),
             ("127.0.0.1:8050", "proxy.example:81", b"200"),  # a proxy has put its own Host there
             ("127.0.0.1:8050", "db.example", b"403"),
@@ -162,6 +164,8 @@ def test_http_100_continue_is_sent_only_if_the_body_has_not_arrived_yet() -> Non
     assert parser.feed(head) == [CONTINUE]
     (request,) = parser.feed(b"ok")
     assert isinstance(request, Request) and request.body == b"ok"
+    assert parser.feed(head.replace(b"100-continue", b"100-Continue, 100-continue")) == [CONTINUE]
+    assert len(parser.feed(b"ok")) == 1
     assert len(parser.feed(head + b"ok")) == 1  # the body is here already, so the client does not wait
 
 
@@ -307,7 +311,7 @@ def routed(
     names = {name.replace("_", "-"): value for name, value in (headers or {}).items()}
     request = Request(method, target, path, request.query, {"host": "here", **names}, body)
     try:
-        return translate(node_routes() if routes is None else routes, request)
+        return translate(node_routes(lambda: "c1") if routes is None else routes, request)
     except DdbError as error:
         return refusal(error)
 
@@ -356,6 +360,8 @@ def test_each_route_maps_to_the_right_operation(method: str, target: str, expect
         (b" [1] ", "Application/JSON; charset=utf-8", [1]),
         (b"null", "application/vnd.thing+json", None),
         (b"", None, ""),
+        (b"1", "application/json, application/json", 1),  # the header was set twice
+        (b"1", 'text/plain; note="a, b; charset=utf-16"', "1"),
         (b"\xc3\xa9", "text/plain; charset=ISO-8859-1", "é"),
         (b"\xc3\xa9", 'text/plain; charset="UTF-8"', "é"),
     ],
@@ -369,6 +375,7 @@ def test_a_body_is_json_if_the_client_says_so_and_otherwise_text(body: bytes, co
     ("headers", "conditions"),
     [
         ({"if_match": '"12"'}, [{"rev": 12}]),
+        ({"if_match": '"7@c2", W/"8@c1", "012@c1"'}, [{"rev": 12}]),
         ({"if_match": "*"}, [{"exists": True}]),
         ({"if_none_match": "*"}, [{"exists": False}]),
         ({"if_none_match": 'W/"12", "x,y",, "13"'}, [{"rev": 12, "op": "!="}, {"rev": 13, "op": "!="}]),
@@ -382,7 +389,9 @@ def test_etags_become_the_condition_of_the_write(headers: dict[str, str], condit
         assert routed(method, "/kv/a", b"v", headers).request.get("if") == conditions
 
 
-@pytest.mark.parametrize("tag", ['W/"12"', '"abc"', "12", '"1e1"', '"-1"', '"99999999999999999999999"'])
+@pytest.mark.parametrize(
+    "tag", ['W/"12"', '"12@c2"', '"12@"', '"abc"', "12", '"1e1"', '"-1"', '"99999999999999999999999"']
+)
 def test_a_foreign_etag_matches_nothing(tag: str) -> None:
     assert routed("PUT", "/kv/a", b"v", {"if_match": tag}).status == 412
 
@@ -403,6 +412,7 @@ def test_a_foreign_etag_matches_nothing(tag: str) -> None:
         ("GET", "/kv/a?timeout=nan", b"", {}, 400),
         ("GET", "/kv/a?max_lag=inf", b"", {}, 400),
         ("PUT", "/kv/a", b"\xff", {}, 400),
+        ("PUT", "/kv/a", b"1", {"content_type": "text/plain, application/json"}, 400),
         ("PUT", "/kv/a", b"{", {"content_type": "application/json"}, 400),
         ("PUT", "/kv/a", b"NaN", {"content_type": "application/json"}, 400),
         ("PUT", "/kv/a", b"v", {"if_match": 'W/"1", "x"'}, 412),
@@ -489,11 +499,36 @@ def test_the_content_type_and_etag_depend_on_the_value_type_and_accept_header(
     headers = {"accept": accept} if accept else {}
     response = routed("GET", "/kv/a", headers=headers).show(found(value))
     assert (response.status, response.content_type, response.body) == (200, content_type, body)
-    assert ("ETag", tag) in response.headers and ("X-Ddb-Version", "4") in response.headers
+    assert {("ETag", tag[:-1] + '@c1"'), ("X-Ddb-Rev", "12"), ("X-Ddb-Version", "4")} <= set(response.headers)
     assert routed("GET", "/kv/a", headers={**headers, "if_none_match": tag}).show(found(value)).status == 304
     other = '"12"' if tag == '"012"' else '"012"'
     assert routed("GET", "/kv/a", headers={**headers, "if_none_match": other}).show(found(value)).status == 200
     assert routed("PUT", "/kv/a", b"v", {"if_match": tag}).request["if"] == [{"rev": 12}]
+
+
+@pytest.mark.parametrize(
+    ("accept", "is_json"),
+    [
+        ("*/*", False),
+        ("Application/JSON", True),
+        ("application/*", True),
+        ("application/json, text/plain, */*", True),  # axios
+        ("application/json; charset=utf-8; Q=0.5, */*;q=0.4", True),
+        ("text/plain;q=0, */*", True),
+        ("application/json;q=nan", True),
+        ("application/json;q=0", False),
+        ("application/json ; q=0.000, */*", False),
+        ("text/plain, application/json;q=0.9", False),
+        ("text/*, application/json;q=.2", False),
+        ("application/json-seq, application/jsonl", False),
+        ('text/plain;note="a\\", application/json, b"', False),
+        ("text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8", False),  # browsers
+        ("text/html, image/gif, *; q=.2, */*; q=.2", False),  # Java
+        pytest.param('"' + '\\"' * 30_000, False, id="an open quote"),
+    ],
+)
+def test_accept_is_a_list_of_weighted_types(accept, is_json):
+    assert routed("GET", "/kv/a", headers={"accept": accept}).show(found("v")).body == (b'"v"' if is_json else b"v")
 
 
 @pytest.mark.parametrize(
@@ -502,6 +537,9 @@ def test_the_content_type_and_etag_depend_on_the_value_type_and_accept_header(
         ({"if_none_match": '"12"'}, 304),
         ({"if_none_match": 'W/"12"'}, 304),
         ({"if_none_match": '"1", "12"'}, 304),
+        ({"if_none_match": '"a,b",, W/"12@c1"'}, 304),
+        ({"if_none_match": '"12@c2"'}, 200),
+        ({"if_none_match": '"a"12"'}, 200),
         ({"if_none_match": '"11"'}, 200),
         ({"if_none_match": '"112"'}, 200),
     ],

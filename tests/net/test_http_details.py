@@ -66,6 +66,30 @@ def test_a_write_fails_if_its_if_none_match_lists_the_current_revision(talk: Tal
     assert response_to(talk, "DELETE", "/kv/write", if_none_match=tag).status == 204
 
 
+@pytest.mark.parametrize(
+    "target", ["/kv/missing", "/kv", "/kv?limit=x", "/history?key=a", "/watch?key=a", "/status", "/metrics", "/", "x"]
+)
+def test_no_response_may_be_cached(talk, target):
+    assert response_to(talk, "GET", target).headers["cache-control"] == "no-store"
+
+
+@pytest.mark.slow
+def test_an_etag_works_on_every_member_but_not_after_starting_over(cluster):
+    def ask(node, method, body=b"", **headers):
+        with Talk(node.address) as talk:
+            return response_to(talk, method, "/kv/city", body, **headers)
+
+    old, (first, second) = cluster(1, registry=False).nodes[0], cluster(2).nodes
+    tag = ask(first, "PUT", b"Cusco").headers["etag"]
+    assert ask(second, "GET", if_none_match=tag).status == 304
+    current = ask(old, "PUT", b"Lima").headers
+    foreign = f'"{current["x-ddb-rev"]}@{tag.partition("@")[2]}'  # the same revision in another cluster
+    assert ask(old, "GET", if_none_match=foreign).body == b"Lima"
+    assert ask(old, "PUT", b"Quito", if_match=foreign).status == 412
+    assert ask(old, "PUT", b"Quito", if_match=current["etag"]).status == 200
+    assert ask(second, "PUT", b"Quito", if_match=tag).status == 200
+
+
 def test_query_parameters_accept_numbers_that_are_not_valid_json(talk: Talk) -> None:
     for key in "12":
         response_to(talk, "PUT", f"/kv/n/{key}", b"v")

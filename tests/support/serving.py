@@ -30,7 +30,7 @@ class Echo:
     """
 
     def __init__(self, routes: Routes | None = None) -> None:
-        self.routes = node_routes() if routes is None else routes
+        self.routes = node_routes(lambda: "c1") if routes is None else routes
         self.operations = OPERATIONS
         self.held: list[tuple[dict[str, Any], Responder]] = []
         self.most_held = 0
