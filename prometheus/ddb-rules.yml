@@ -14,8 +14,11 @@ groups:
         expr: min by (job, cluster) (ddb_failure_tolerance) == 0
         for: 5m
         annotations: {summary: "Writes will stop if another node fails. `ddb doctor` shows what is missing."}
+      # increase() extrapolates, so it would report three changes as 3.2. A node's first leader is no change.
       - alert: DdbLeaderChanges
-        expr: increase(ddb_leader_changes_total[15m]) > 3
+        expr: >
+          max by (job, cluster) (ddb_leader_changes_total - clamp_min(min_over_time(ddb_leader_changes_total[15m]), 1))
+          > 3
         annotations: {summary: "The leader keeps changing. Check the network and the load."}
       - alert: DdbSlowDisk
         expr: histogram_quantile(0.99, rate(ddb_log_fsync_seconds_bucket[5m])) > 0.1

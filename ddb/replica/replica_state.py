@@ -40,6 +40,7 @@ class ReplicaState:
         self.slow_apply_s = 0.0  # how long the latest slow batch took to apply; 0 if there was none lately
         self.led_since = now  # when the leader last changed or was lost
         self.leader_changes = 0  # how many new leaders this member has seen since it started
+        self._led_term = 0  # the term of the last of them
         self.leader_field = b""  # the JSON field `"leader":ADDRESS`, encoded once, to be added to replies
         # How far the leader's monotonic clock is ahead of this member's. The estimate may be low, but is never high.
         self.leader_ahead_s: float | None = None
@@ -109,7 +110,8 @@ class ReplicaState:
             self.led_since = now
         if self._leader_id == raft.id:
             self._stepped_down_at = now
-        if leader is not None:
+        if leader is not None and raft.term != self._led_term:  # reconnecting to the same leader is no change
+            self._led_term = raft.term
             self.leader_changes += 1
         self._term = raft.term
         self._leader_id = raft.leader

@@ -42,6 +42,15 @@ def test_time_without_a_leader_keeps_counting_through_failed_elections():
     assert (member.state.led_since, member.state.leader_changes) == (member.now, 2)
 
 
+def test_reconnecting_to_the_same_leader_is_no_change():
+    member = ScriptedReplica().follow("b")
+    member.replica.disconnected("b", member.now)
+    member.flush()
+    assert member.state.leader is None
+    member.receive(Append("b", "a", member.raft.term, 0, 0, 0, 0))
+    assert (member.state.leader.id, member.state.leader_changes) == ("b", 1)
+
+
 def test_a_leader_that_is_elected_again_counts_as_one_more_change():
     member = ScriptedReplica().follow("b").follow("b")
     assert not member.state.notice_leader(member.now)
