@@ -75,6 +75,7 @@ BREAKS = [
     Break("ddb history KEY --json", "ddb history KEY --json --limit 100"),
     Break("ddb history flags/", "ddb history --prefix flags/"),
     Break("?start=&end=b", "?end=b"),
+    Break('headers["ETag"]', 'headers["X-Ddb-Rev"]'),
     Break(
         "?revision=7",
         "?rev=7",
