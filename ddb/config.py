@@ -357,8 +357,7 @@ class ServerParser(argparse.ArgumentParser):
             type=_log_level,
             default=logging.INFO,
             metavar="LEVEL",
-            help="debug, info, warning or error; at a terminal, debug shows the full lines that a log file gets "
-            "(default: info)",
+            help="debug, info, warning or error (default: info)",
         )
         self.add_argument(
             "--insecure",

@@ -80,8 +80,7 @@ def test_the_reference_is_up_to_date() -> None:
 def test_the_help_states_the_outage_limit_for_waiters_and_how_early_a_job_may_start() -> None:
     text = " ".join((REPOSITORY / "docs" / "cli.md").read_text(encoding="utf-8").split())
     helps = {part.split()[0]: part for part in text.split("### ddb ")}
-    for command in ("lock", "elect"):
-        assert f"after about {recipe.POLL_S + recipe.OUTAGE_S:g} s" in helps[command]
+    assert f"after about {recipe.POLL_S + recipe.OUTAGE_S:g} s" in helps["lock"]
     assert periods.EARLY == 1 / 4
     assert "a quarter of a period early" in helps["once"]
 

@@ -48,9 +48,7 @@ def is_no_value[C: type](advice: str) -> Callable[[C], C]:
 @dataclass(frozen=True, slots=True)
 class Item:
     """A key and its value. `rev` is the revision of the last write, and `created` is the revision that created the key.
-    `version` starts at 1 and increases with each write. `ttl_s` is the remaining TTL in seconds, or None.
-
-    `if item:` and `item == "text"` raise `TypeError`. Write `item is not None`, or use `item.value`."""
+    `version` starts at 1 and increases with each write. `ttl_s` is the remaining TTL in seconds, or None."""
 
     key: str
     value: Any

@@ -73,12 +73,12 @@ class _ServerProcess:
 
     @property
     def log_path(self) -> Path:
-        """The server's log file. At 8 MiB, it is truncated to the last 1 MiB."""
+        """The server's log file."""
         return self._child.log
 
     @property
     def running(self) -> bool:
-        """Whether the server is still running. A forked child checks by connecting to its port."""
+        """Whether the server is still running."""
         return self._is_own_and_running() if self._owner == os.getpid() else _accepts_clients(self.data_dir)
 
     def _is_own_and_running(self) -> bool:

@@ -71,8 +71,8 @@ class Core(LeaseOwner):
     ) -> dict[str, Any]:
         """Send a raw `request` (see docs/protocol.md) and return the reply.
 
-        The request goes to the leader unless `at` specifies an address. Unknown operations are treated as writes. With
-        `repeat`, a write is retried until a reply arrives. Raises `DdbError` if the server returns an error.
+        The request goes to the leader unless `at` specifies an address. With `repeat`, a write is retried until a reply
+        arrives. Raises `DdbError` if the server returns an error.
 
         >>> (await db.call({"op": "put", "key": "city", "value": "Oslo"}))["version"]
         1
@@ -348,8 +348,8 @@ class Core(LeaseOwner):
         return self._cluster.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
-        """Call `callback` with the new `state` whenever it changes. It runs in the task that detected the change, so
-        it can't be a coroutine function. Returns a function that unregisters the callback.
+        """Call `callback` with the new `state` whenever it changes. It runs in the task that detected the change.
+        Returns a function that unregisters the callback.
 
         >>> async with connect(servers) as other:
         ...     forget = other.on_state(print)
@@ -375,7 +375,7 @@ class Core(LeaseOwner):
     @property
     def given(self) -> tuple[str, ...]:
         """The addresses passed to `connect`, including any "registry=HOST:PORT". Use these rather than `servers` to
-        create another client, so that it still verifies discovered addresses."""
+        create another client."""
         if self._cluster.registry is None:
             return tuple(self._cluster.given)
         return (*self._cluster.given, OF_REGISTRY + self._cluster.registry)
@@ -383,8 +383,7 @@ class Core(LeaseOwner):
     async def close(self) -> None:
         """Close the client's watches, tasks and connections, and revoke its leases, releasing its locks immediately.
 
-        Each step can take `timeout_s`. If no node responds, it gives up after about two seconds, or later if a failed
-        call must still be undone. Safe to call more than once.
+        If no node responds, it gives up after about two seconds. Safe to call more than once.
 
         >>> other = connect(servers)
         >>> await other.lock("printer").acquire()

@@ -80,8 +80,8 @@ class LeaseOwner(Operations):
         """Create a `Lease`. Keys attached to it are deleted unless it is renewed within `ttl_s` seconds.
 
         An `async with` block renews it in a background task and revokes it on exit. That task calls `on_lost` if the
-        cluster is unreachable for so long that the lease may have expired. Unless `on_lost` or `Lease.lost` has told
-        you so, renewals continue after the outage, and the block raises `LockLost` on exit if the lease is really gone.
+        cluster is unreachable for so long that the lease may have expired. If the lease is gone and your program hasn't
+        seen that, the block raises `LockLost` on exit.
 
         >>> async with db.lease(10) as lease:
         ...     _ = await db.put("here", "I am", lease=lease)

@@ -311,8 +311,7 @@ class Operations(Dictionary):
         """Delete all keys under `prefix` and return the number deleted. An empty prefix requires `all_keys`.
 
         Keys are deleted in batches, in key order, and `timeout_s` applies to each batch. If the call fails, repeat it
-        to delete the rest. A batch that gets no reply is retried, so the count may be too low. Nothing is deleted after
-        the call returns.
+        to delete the rest. A batch that gets no reply is retried, so the count may be too low.
 
         >>> _ = await db.put("a/1", "x"), await db.put("a/2", "y"), await db.put("b", "z")
         >>> await db.delete_prefix("a/"), await db.count()
@@ -410,8 +409,7 @@ class Operations(Dictionary):
     async def items(self, prefix: str | None = None) -> AsyncIterator[tuple[str, Any]]:
         """Iterate over the (key, value) pairs under `prefix`, as of one revision.
 
-        It reads up to 100,000 keys or 64 MiB ahead. Beyond that, it raises `Compacted` if too much is written before
-        the loop gets there; use `scan_all` for such data.
+        Beyond 100,000 keys or 64 MiB, it may raise `Compacted` on a busy cluster; use `scan_all` for such data.
 
         >>> await db.update({"a": 1, "b": 2})
         >>> [item async for item in db.items()]
@@ -480,7 +478,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------------ leases
 
     async def leases(self, *, timeout_s: float | None = None) -> tuple[LeaseInfo, ...]:
-        """List the cluster's leases, except those this process has prefetched for future locks.
+        """List the cluster's leases.
 
         >>> async with db.lease(10) as lease:
         ...     lease.id in [info.id for info in await db.leases()]

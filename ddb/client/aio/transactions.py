@@ -125,18 +125,10 @@ class Attempt(Subscripts):
         keep_ttl: bool = False,
         anew: bool = False,
     ) -> None:
-        """Set `key` on commit. See `Client.put` for `lease`, `ttl_s` and `keep_ttl`. The value is validated and copied
-        immediately; modifying the original afterwards fails the transaction, unless you put it again.
+        """Set `key` on commit. See `Client.put` for `lease`, `ttl_s` and `keep_ttl`. The value is copied immediately.
 
-        Only the last write to each key is sent, so `delete` followed by `put` is just a `put`. Pass `anew` to delete
-        and recreate the key: `created` and `version` are reset, and watchers see both changes. `keep_ttl` preserves the
-        expiry set by an earlier `put` in this attempt; `delete` clears it.
-
-        >>> async def move(tx):
-        ...     tx.put("city", "Oslo")
-        ...     return await tx.get("city"), await db.get("city")
-        >>> await db.transact(move)
-        ('Oslo', None)
+        Only the last write to each key is sent. Pass `anew` to delete and recreate the key: `created` and `version` are
+        reset, and watchers see both changes.
         """
         end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
         self._write({"op": "put", "key": key, "value": value, **end}, anew)

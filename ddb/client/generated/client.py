@@ -130,8 +130,8 @@ class Client(Core):
     def transact[T](self, function: Callable[[Attempt], T], *, timeout_s: float | None = None) -> T:
         """Run `function` as a transaction and return its result.
 
-        The function receives an `Attempt` and is retried if another client changes the data it read, even if it has
-        raised an exception. Raises `Conflict` if time runs out after a conflict.
+        The function receives an `Attempt` and is retried if another client changes the data it read. Raises `Conflict`
+        if time runs out after a conflict.
 
         >>> def draw(tx):
         ...     left = tx.get("left", 3) - 1

@@ -74,8 +74,8 @@ class Core(LeaseOwner):
     ) -> dict[str, Any]:
         """Send a raw `request` (see docs/protocol.md) and return the reply.
 
-        The request goes to the leader unless `at` specifies an address. Unknown operations are treated as writes. With
-        `repeat`, a write is retried until a reply arrives. Raises `DdbError` if the server returns an error.
+        The request goes to the leader unless `at` specifies an address. With `repeat`, a write is retried until a reply
+        arrives. Raises `DdbError` if the server returns an error.
 
         >>> db.call({"op": "put", "key": "city", "value": "Oslo"})["version"]
         1
@@ -349,8 +349,8 @@ class Core(LeaseOwner):
         return self._cluster.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
-        """Call `callback` with the new `state` whenever it changes. It runs in the thread that detected the change, so
-        it can't be a coroutine function. Returns a function that unregisters the callback.
+        """Call `callback` with the new `state` whenever it changes. It runs in the thread that detected the change.
+        Returns a function that unregisters the callback.
 
         >>> with connect(servers) as other:
         ...     forget = other.on_state(print)
@@ -376,7 +376,7 @@ class Core(LeaseOwner):
     @property
     def given(self) -> tuple[str, ...]:
         """The addresses passed to `connect`, including any "registry=HOST:PORT". Use these rather than `servers` to
-        create another client, so that it still verifies discovered addresses."""
+        create another client."""
         if self._cluster.registry is None:
             return tuple(self._cluster.given)
         return (*self._cluster.given, OF_REGISTRY + self._cluster.registry)
@@ -384,8 +384,7 @@ class Core(LeaseOwner):
     def close(self) -> None:
         """Close the client's watches, threads and connections, and revoke its leases, releasing its locks immediately.
 
-        Each step can take `timeout_s`. If no node responds, it gives up after about two seconds, or later if a failed
-        call must still be undone. Safe to call more than once.
+        If no node responds, it gives up after about two seconds. Safe to call more than once.
 
         >>> other = connect(servers)
         >>> other.lock("printer").acquire()

@@ -87,7 +87,7 @@ class Watch:
 
     @property
     def closed(self) -> bool:
-        """Whether the watch is closed. A watch with a callback counts as closed in a forked child."""
+        """Whether the watch is closed."""
         if self._callbacks is not None and self._callbacks.gone:
             self._feed.end()
         return self._feed.closed

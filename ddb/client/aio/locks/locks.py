@@ -453,12 +453,6 @@ class Party(Semaphore):
         """Yield this member's share now and whenever it changes. Runs until you exit the loop.
 
         Members see changes at different times, so lock any item that must never be processed concurrently.
-
-        >>> async with db.party("workers") as party:
-        ...     async for mine in party.shares(["a", "b"]):
-        ...         print(mine)
-        ...         break
-        ['a', 'b']
         """
         items = list(items)
         last_yielded = None

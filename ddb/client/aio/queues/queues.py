@@ -74,12 +74,6 @@ class Queue(ExactlyOnceRecipe):
 
         `priority` ranges from 0 to 255; lower values are delivered first. `delay_s` postpones delivery by that many
         seconds.
-
-        >>> async with db.queue("letters") as queue:
-        ...     await queue.put("to Ada") < await queue.put("to Bob", priority=1)
-        ...     await queue.get()
-        True
-        'to Bob'
         """
         return await self.put_all([value], priority=priority, delay_s=delay_s)
 
@@ -136,15 +130,6 @@ class Queue(ExactlyOnceRecipe):
 
         Set the `stop` event to return after the current item. Without `stop`, SIGTERM and Ctrl-C have that effect in
         the main thread; see docs/queues.md#deploy-a-worker.
-
-        >>> from asyncio import Event
-        >>> done = Event()
-        >>> async def send(task):
-        ...     print("sent", task.value)
-        ...     done.set()
-        >>> _ = await db.queue("letters").put("to Ada")
-        >>> await db.queue("letters").work(send, stop=done)
-        sent to Ada
         """
         check_callback("The function passed to `work`", function, 1)
         if stop is not None and not hasattr(stop, "is_set"):
@@ -220,7 +205,7 @@ class Queue(ExactlyOnceRecipe):
 
     async def clear(self) -> int:
         """Remove all waiting, delayed and failed items, and return the number removed. Running items are unaffected.
-        Long queues are cleared in batches; items added in the meantime are kept."""
+        Items added in the meantime are kept."""
         return await self._in_steps("queue_clear", "dropped")
 
     async def _in_steps(self, op: str, verb: str, show: Callable[[int], None] | None = None, **fields: Any) -> int:
@@ -302,8 +287,7 @@ class Task:
     ) -> None:
         """Set `key` in the transaction that completes the item. See `Client.put` for the options.
 
-        Raises `BadRequest` or `TooLarge` immediately if `value` can't be stored. The value is copied; modifying the
-        original afterwards moves the item to `Queue.failed` without a retry, unless you put the value again.
+        Raises `BadRequest` or `TooLarge` immediately if `value` can't be stored. The value is copied.
         """
         end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
         self._attempt.writes.add({"op": "put", "key": key, "value": value, **end})

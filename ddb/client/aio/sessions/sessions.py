@@ -36,7 +36,7 @@ class Session(Numbering):
 
     @property
     def is_open(self) -> bool:
-        """Whether the session is open. An inherited session counts as closed in a forked child."""
+        """Whether the session is open."""
         return self._window is not None and not self._owner.is_inherited
 
     async def open(self) -> Session:

@@ -57,7 +57,7 @@ class Pin:
 @explains_keywords
 class View(Mapping[str, Any]):
     """The read-only mapping that `Client.view` returns. Any task can read it, without waiting for the network. Each
-    read of a list or dict returns a new copy. Keys include the prefix; `get` and `in` raise `BadRequest` for others.
+    read of a list or dict returns a new copy. Keys include the prefix.
 
     Reads raise `TooLarge` while the prefix exceeds the size limit, `Forbidden` or `Unauthorized` while access is
     denied, and `BadRequest` once the view is closed.
@@ -193,8 +193,7 @@ class View(Mapping[str, Any]):
     @property
     def age_s(self) -> float:
         """An upper bound on staleness, in seconds. The view includes every write acknowledged longer ago than this. It
-        normally stays below about 2 and grows during an outage. It is infinite if the age is unknown, for example
-        while the view holds its `fallback`."""
+        is infinite if the age is unknown, for example while the view holds its `fallback`."""
         self._follower.resume()
         return now() - self._follower.snapshot.fresh_at
 
@@ -203,11 +202,6 @@ class View(Mapping[str, Any]):
         elapses or the view is closed.
 
         Without `rev`, wait for any change since the previous `wait()` or since the view was opened.
-
-        >>> async with db.view("flags/") as flags:
-        ...     _ = await db.put("flags/dark", True)
-        ...     await flags.wait(), await flags.wait(wait_s=0.01)
-        (True, False)
         """
         if rev is not None and (not isinstance(rev, int) or isinstance(rev, bool)):
             raise BadRequest(

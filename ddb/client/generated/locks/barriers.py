@@ -110,8 +110,6 @@ class Barrier(Holdable):
 class DoubleBarrier(Semaphore):
     """A barrier that `count` participants enter and leave together, returned by `Client.double_barrier`. Each thread
     using the object counts as one participant.
-
-    It works like a lock that all participants acquire together once `count` of them are waiting.
     """
 
     kind = "double"

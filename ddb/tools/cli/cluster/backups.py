@@ -57,14 +57,12 @@ CHUNK_BYTES: Final = 1 << 16
 def backup(client: Client, args: argparse.Namespace) -> int:
     """Back up a running cluster to a file.
 
-    The backup contains every write that was acknowledged before the command started. It is taken from the first
-    node that responds.
+    The backup contains every write that was acknowledged before the command started.
 
     A backup to standard output, a pipe or a device is first downloaded to $TMPDIR and verified there. Its
     summary goes to standard error, even with --json.
 
-    Use `ddb restore` to create a cluster from the file, `ddb import FILE --prefix PREFIX` to restore selected
-    keys, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
+    Use `ddb restore` to create a cluster from the file, or `ddb import FILE --prefix PREFIX` to restore selected keys.
     """
     if not streams.is_stream(args.file):
         target = new_file(args)
@@ -242,9 +240,8 @@ def restore(_: None, args: argparse.Namespace) -> int:
     """Create a new cluster from a backup.
 
     DIR must be empty. Start one node on it. If it has a registry, run the `ddb invite --cluster-of` command from its
-    log, and let the others join with empty data directories. The new cluster is separate from the old one, whose
-    members can't join it, and its revisions are higher than all earlier ones. In a secured cluster, every node needs a
-    new join code (`ddb invite`), including the first.
+    log, and let the others join with empty data directories. In a secured cluster, every node needs a new join code
+    (`ddb invite`), including the first.
     """
     if streams.is_stream(args.file):
         directory = _directory(args)

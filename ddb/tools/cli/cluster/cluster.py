@@ -203,8 +203,7 @@ def promote(client: Client, args: argparse.Namespace) -> int:
 def remove(client: Client, args: argparse.Namespace) -> int:
     """Remove a member permanently.
 
-    The node can rejoin only with an empty data directory. On a terminal, ddb asks for confirmation if the member is
-    still running.
+    The node can rejoin only with an empty data directory.
 
     If its machine may be compromised, replace every user's credentials as well: the node held all the data, and clients
     may still send it their tokens.
@@ -254,10 +253,7 @@ def snapshot(client: Client, args: argparse.Namespace) -> int:
     formats=ALL_FORMATS,
 )
 def log(client: Client, args: argparse.Namespace) -> int:
-    """Show a node's replicated log.
-
-    Each line shows an entry's index, term and contents.
-    """
+    """Show a node's replicated log."""
     is_short = args.from_ is None or is_for_person(args)
     reply = _log_pages(client, args.from_, args.limit or (100 if is_short else sys.maxsize))
     if args.json:

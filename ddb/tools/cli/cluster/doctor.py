@@ -27,11 +27,9 @@ OUTAGES_SHOWN: Final = 3
 def doctor(client: Client, args: argparse.Namespace) -> int:
     """Check the cluster for problems and suggest fixes.
 
-    The checks cover quorum, data consistency, versions, clocks, disks, the last backup, access control, and
-    connections between members. Outages in the last 24 hours, failed or long-running queue items, queues without
-    workers, overdue jobs, and folders that have lost versions early are also reported, but don't affect the exit code.
-
-    Each member also checks its snapshot for damage. If that takes over a second, `ddb status` reports any damage later.
+    The checks cover quorum, data consistency, versions, clocks, disks, the last backup, access control, and connections
+    between members. Recent outages and problems with queues, jobs or keys' versions are also reported, but don't affect
+    the exit code.
     """
     views = assess_members(client, args)
     # This call only raises the usual error if no node answers. `assess_members` has done the waiting.

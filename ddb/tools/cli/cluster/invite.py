@@ -35,10 +35,7 @@ def invite(_: None, args: argparse.Namespace) -> int:
     """Create a join code for a secured cluster.
 
     Run this on the registry's host, as the user that runs the registry. Then run the printed command on the new node's
-    host, or save it to a file for --join-file. Codes expire after one hour. A member also needs a code for a new host
-    name, but normally not for a new IP address.
-
-    In a pipe or a file, the output is a template, with ITS-ADDRESS in place of the node's address.
+    host, or save it to a file for --join-file. Codes expire after one hour.
     """
     if args.uses > 1 and args.cluster_of is not None:
         raise UsageError("--cluster-of does not create a code, so it can't be combined with --uses.")

@@ -77,9 +77,8 @@ _ACTIONS: Final = (
         "NAME",
         """Change a user's rights on the specified prefixes.
 
-        Rights only add up, so a limit inside a prefix with a higher right is refused. `none` also removes the rights on
-        longer prefixes. Revocation takes effect immediately, even for open watches. Affected locks and queue items are
-        lost when their leases expire.
+        Rights only add up. `none` also removes the rights on longer prefixes. Revocation takes effect immediately, even
+        for open watches. Affected locks and queue items are lost when their leases expire.
         """,
         _GRANTS,
         note=f"{_NEEDS_ADMIN}\n\n{WHO_STOPS}",

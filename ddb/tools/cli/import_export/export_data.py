@@ -78,8 +78,7 @@ def export(client: Client, args: argparse.Namespace) -> int:
     is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. Expiring keys have
     their remaining seconds in "ttl", and their end in "expires_at" (Unix time). Locks and leased keys are skipped.
 
-    Only you can read the file. It is named FILE.part until it is complete. If interrupted, run the same command again
-    to resume.
+    Only you can read the file. If interrupted, run the same command again to resume.
     """
     if args.file.endswith(("/", ":")):
         raise UsageError(

@@ -86,28 +86,21 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     """Import keys and values from a file.
 
     FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
-    {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, a Java
-    .properties file, or CSV with the columns key and value.
+    {"key":"city","value":"Oslo"}, CSV with the columns key and value, or another format that --format lists.
 
     Other keys in the database are left alone, but a replicated object is replaced as a whole. A TTL counts from the
     time of the export or backup, or from the import if FILE has no such time. Keys that have expired or had a lease are
-    skipped. Existing queue items and leased keys are not overwritten. Skipped keys are reported.
+    skipped. Existing queue items and leased keys are not overwritten.
 
     Values from CSV, .env, .properties, etcd and Consul have no type. They keep the type of an existing key, as with
     `ddb put`, and a value that doesn't fit is refused. New keys get text.
 
-    FILE can also be a backup: select keys with --prefix or --all. To inspect old values without overwriting the current
-    ones, add --into.
+    FILE can also be a backup: select keys with --prefix or --all.
 
     With JSON lines, the import stops at the first invalid line and reports it; earlier lines remain imported. Any other
     file is validated in full before anything is stored, and so is an export's checksum, unless it comes through a pipe.
 
-    If interrupted, run the same command again to resume. If imported keys may have changed meanwhile, you must choose
-    --restart or --resume. Progress is saved in FILE.import until the import completes. An import from standard input
-    can resume only with --state.
-
-    The import reports how many keys it created and overwrote, and prints the `ddb undo` command for its writes. A key
-    on several lines counts once for each line.
+    If interrupted, run the same command again to resume. An import from standard input can resume only with --state.
     """
     _check_prefix(args)
     if args.restart and args.resume:

@@ -105,16 +105,13 @@ class Position:
 def mirror(client: Client, args: argparse.Namespace) -> int:
     """Copy keys to another cluster and keep the copy up to date.
 
-    The mirror deletes any other keys under the prefix in the target, so don't write there. If such keys exist at the
-    start, it requires --force. Once it prints "Following", the copy is always a consistent snapshot of the source.
-    Leases, locks and other keys held by running programs are not copied. Expiring keys keep their remaining TTL, so
-    they may expire in the target first if the source is down for a while.
+    The mirror deletes any other keys under the prefix in the target, so don't write there. Once it prints "Following",
+    the copy is always a consistent snapshot of the source. Leases, locks and other keys held by running programs are
+    not copied. Expiring keys keep their remaining TTL, so they may expire in the target first if the source is down for
+    a while.
 
     If interrupted, run the same command again to resume. Progress is stored in the target under ddb.mirror/, so you can
     resume from any machine. Starting a second mirror of the same keys stops the first.
-
-    If the source is replaced by another cluster, such as an empty or a restored one, the mirror stops and leaves the
-    copy as it is. To follow the new source, run it once with --restart --force.
     """
     with (
         connect(

@@ -171,8 +171,6 @@ def history(client: Client, args: argparse.Namespace) -> int:
     with --from, --json or a format for programs, add --versions to see them.
 
     In formats for programs, --limit splits a revision only with --versions. So --from can continue the list.
-
-    In a secured cluster, the default and JSON output include who made each change.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Specify either KEY or --prefix, not both.")

@@ -183,8 +183,7 @@ def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
 def get(client: Sender, args: argparse.Namespace) -> int:
     """Show the value of one or more keys.
 
-    A key's remaining TTL is shown in a terminal, and as `ttl` with --json. If the history no longer has the revision in
-    --rev, the value comes from the key's versions.
+    A key's remaining TTL is shown in a terminal, and as `ttl` with --json.
     """
     keys = console.keys(args.key)
     when = {} if args.rev is None else {"rev": args.rev}
@@ -266,8 +265,7 @@ def _say_value(value: Any) -> None:
 def del_(client: Sender, args: argparse.Namespace) -> int:
     """Delete keys.
 
-    In a terminal, deleting a prefix prints the `ddb undo` command that restores it. Deleting keys under ddb/ removes
-    locks, queues and jobs, even if they are in use.
+    Deleting keys under ddb/ removes locks, queues and jobs, even if they are in use.
     """
     _expect_one_input(*args.key, args.if_file)
     conditions = _conditions(args)
@@ -339,13 +337,10 @@ def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
 def scan(client: Sender, args: argparse.Namespace) -> int:
     """List keys and values, sorted by key.
 
-    The list shows one revision. If too much is written before all keys are read, the command fails; `ddb export -` can
-    handle more. If the output is read slowly, as by `less`, the rest waits in a temporary file.
+    The list shows one revision. For a very large, busy range, use `ddb export -`.
 
     Text is printed as is, and other values as JSON. Keys and text containing control characters are quoted, as is text
     that looks like JSON.
-
-    With -o csv, the last column is `type` (text or json), from which `ddb import` restores every value exactly.
     """
     if args.json:
         console.say_pages(args, _pages(client, args), "items")
@@ -449,10 +444,7 @@ def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -
     exit_codes="4 if a condition fails",
 )
 def txn(client: Sender, args: argparse.Namespace) -> int:
-    """Run several operations atomically if conditions hold.
-
-    Unknown fields are rejected, so a mistyped condition can't turn into an unconditional write.
-    """
+    """Run several operations atomically if conditions hold."""
     if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, then press Ctrl-D. See `ddb txn --help` for an example.")
     source = args.txn if args.txn.lstrip().startswith("{") else File(expanded(args.txn))

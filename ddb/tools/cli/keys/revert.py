@@ -40,11 +40,10 @@ def revert(client: Client, args: argparse.Namespace) -> int:
 
     R is a revision, a time such as 2h (ago), or a local time such as 2027-01-05T09:00. For KEY, a revision must be the
     one that wrote the value, which `ddb history KEY` shows. The value is written as a new revision, without a TTL or
-    lease, even if the key was changed or deleted since. It can't restore a value that had a TTL or a lease, or the key
-    of a recipe.
+    lease, even if the key was changed or deleted since.
 
     With --prefix, it also deletes the keys that were added after R. It previews the changes and asks for confirmation,
-    as `ddb undo` does. If it can't prove what some keys were, it names them and changes nothing. See docs/undo.md.
+    as `ddb undo` does. See docs/undo.md.
     """
     if (args.key is None) == (args.prefix is None):
         raise UsageError("Specify either KEY or --prefix PREFIX.")

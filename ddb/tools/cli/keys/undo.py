@@ -125,11 +125,10 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     Find the revisions with `ddb history`. ddb previews the undo and asks for confirmation. If a key has been modified
     since, nothing is changed. An undo can itself be undone.
 
-    Revisions that have left the history need --prefix, and are undone from the keys' versions. If those can't prove
-    what the revisions did to some keys, ddb names the keys and changes nothing.
+    Revisions that have left the history need --prefix, and are undone from the keys' versions.
 
-    Locks and leased keys are skipped, and for queues and other recipes, only deletions are reverted. An undo larger
-    than 10,000 keys or 8 MiB runs in steps; if interrupted, rerun the command. See docs/undo.md.
+    Locks and leased keys are skipped, and for queues and other recipes, only deletions are reverted. See docs/undo.md
+    for the rules and size limits.
     """
     try:
         reversals = _read_plan(client, args.revisions, args.prefix)

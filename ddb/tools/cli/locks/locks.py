@@ -97,9 +97,7 @@ def lock(client: Client, args: argparse.Namespace) -> int:
 def elect(client: Client, args: argparse.Namespace) -> int:
     """Campaign in an election and run a command as the leader.
 
-    Works like `ddb lock`: when the leader exits, the next candidate takes over. If the cluster becomes unreachable or
-    loses its majority, a waiting candidate exits with code 5 after about 30 s. To outlast a longer outage, raise
-    --timeout.
+    Works like `ddb lock`: when the leader exits, the next candidate takes over.
     """
     if args.observe and (args.command or args.value is not None):
         raise UsageError("--observe can't be combined with --value or COMMAND.")

@@ -75,8 +75,8 @@ def once(client: Client, args: argparse.Namespace) -> int:
     Set --every to the shortest gap in the schedule, or runs will be skipped. Set --overdue slightly above the longest
     gap. docs/jobs.md has values for common schedules.
 
-    Without COMMAND, show the last 20 runs and the last skipped call (ignoring calls within 30 s of a run's start). `ddb
-    del --prefix ddb/once/NAME/` deletes a job and releases its lock.
+    Without COMMAND, show the last 20 runs and the last skipped call. `ddb del --prefix ddb/once/NAME/` deletes a job
+    and releases its lock.
     """
     if any("\0" in text for text in (args.name or "", *args.command)):
         raise UsageError("Neither the name nor COMMAND can contain a NUL character.")

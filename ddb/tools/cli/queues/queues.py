@@ -100,12 +100,10 @@ _ACTIONS: Final = (
 
         COMMAND receives DDB_VALUE, DDB_QUEUE, DDB_ITEM (the item number), DDB_ATTEMPT and DDB_TOKEN in its environment.
         DDB_VALUE holds binary data as {"$b64":"…"}, and is unset if it would exceed 100,000 bytes or contain NUL. The
-        value is also on standard input, where a single line of text or JSON ends with a newline. If DDB_VALUE is unset
-        and COMMAND succeeds without reading its input, the item fails without a retry.
+        value is also on standard input, where a single line of text or JSON ends with a newline.
 
         Exit code 0 completes the item. Otherwise the attempt fails, and ddb saves the tail of standard error. COMMAND
-        is killed if ddb dies or may have lost its claim on the item. The worker survives cluster outages, but exits if
-        COMMAND can't be run.
+        is killed if ddb dies or may have lost its claim on the item. The worker survives cluster outages.
 
         On SIGTERM, the worker stops taking items, and gives COMMAND --grace to finish. An interrupted item is requeued
         without using up an attempt. See docs/queues.md#deploy-a-worker.

@@ -315,8 +315,8 @@ def shell(client: Client, args: argparse.Namespace) -> int:
 
     A # starts a comment if it stands alone or begins the line. Type `help` to list commands.
 
-    Tab completes commands, options and keys. Ctrl-C cancels the current line or command, and Ctrl-D exits. History is
-    saved in ~/.local/state/ddb/history, except for lines that start with a space.
+    Tab completes commands, options and keys. History is saved in ~/.local/state/ddb/history, except for lines that
+    start with a space.
     """
     if not sys.stdin.isatty() and not isinstance(sys.stdin, Script):
         sys.stdin = Script(sys.stdin)
