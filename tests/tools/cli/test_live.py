@@ -159,6 +159,17 @@ def test_watch_exec_runs_the_command_once_per_change_in_order(client: Client, tm
     assert variables[3] == {"DDB_EVENT": "delete", "DDB_KEY": "k", "DDB_REV": str(first + 3)}
 
 
+@pytest.mark.parametrize(
+    ("value", "script", "code"),
+    [("x" * 200_000, "echo $DDB_VALUE", 1), ("a\0", "true", 1), ("x" * 200_000, "cat", 0), ("x", "true", 0)],
+    ids=["large", "nul", "read", "small"],
+)
+def test_watch_exec_fails_if_the_command_never_got_the_value(client, value, script, code):
+    first = str(client.put("k", value).rev)
+    ran = ddb(client.servers[0], "watch", "--from", first, "--limit", "1", "--exec", f"sh -c '{script}'")
+    assert (ran.returncode, f"without the value of revision {first}" in ran.stderr) == (code, bool(code))
+
+
 def test_data_that_cannot_be_stored_in_an_environment_variable_is_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
     message = {"event": "put", "key": "a\0b", "value": "x" * 200_000, "rev": 1, "version": 1}
     assert set(changes.variables(message)) == {"DDB_EVENT", "DDB_REV", "DDB_VERSION"}

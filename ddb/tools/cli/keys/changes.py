@@ -12,7 +12,6 @@ import json
 import math
 import os
 import shlex
-import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -46,6 +45,7 @@ from ddb.tools.cli.console import (
     show_table,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, as_variables, sheet_for
+from ddb.tools.cli.input_file import file_of, was_read
 from ddb.tools.cli.keys.line_diff import hunks
 from ddb.tools.cli.keys.untyped import kind_of
 
@@ -73,8 +73,8 @@ def watch(client: Client, args: argparse.Namespace) -> int:
 
     COMMAND runs once per change, in order, without a shell. It receives the change as JSON on standard input, and in
     the environment variables DDB_EVENT (put or delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION. DDB_REASON is
-    "expired" if the key expired. In a secured cluster, DDB_USER identifies the writer. Values that don't fit in a
-    variable are passed only on standard input.
+    "expired" if the key expired. In a secured cluster, DDB_USER identifies the writer. If a value doesn't fit in a
+    variable, COMMAND must read its input.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Specify either PREFIX or --key, not both.")
@@ -123,20 +123,27 @@ def _words(program: str) -> list[str]:
 
 def _run(program: Sequence[str], message: dict[str, Any]) -> bool:
     """Run a program with the change as its input. Returns whether it succeeded."""
-    line = strict_json.encode(message) + b"\n"
+    named = variables(message)
     sys.stdout.flush()
-    try:
-        done = wrapping.start(program, stdin=subprocess.PIPE, env={**os.environ, **variables(message)})
-    except OSError as error:
-        raise UsageError(f"{program[0]} can't be run: {error.strerror}.") from None
-    with done:
+    with file_of(strict_json.encode(message) + b"\n") as stdin:
         try:
-            done.communicate(line)
-        finally:
-            done.kill()  # after Ctrl-C
+            done = wrapping.start(program, stdin=stdin, env={**os.environ, **named})
+        except OSError as error:
+            raise UsageError(f"{program[0]} can't be run: {error.strerror}.") from None
+        with done:
+            try:
+                done.wait()
+            finally:
+                done.kill()  # after Ctrl-C
+        has_missed_value = "value" in message and "DDB_VALUE" not in named and not was_read(stdin.fileno())
     if done.returncode:
         complain(f"{program[0]} failed with exit code {done.returncode} at revision {message['rev']}.")
-    return done.returncode == 0
+    elif has_missed_value:
+        complain(
+            f"{program[0]} ran without the value of revision {message['rev']}, which doesn't fit in DDB_VALUE. "
+            "Make it read the change from standard input."
+        )
+    return not (done.returncode or has_missed_value)
 
 
 def variables(message: dict[str, Any]) -> dict[str, str]:

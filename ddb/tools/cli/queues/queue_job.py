@@ -12,18 +12,15 @@ a whole service. A *witness* shows that. It is an idle process beside COMMAND, w
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 import os
 import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
-import time
 from collections.abc import Iterator, Sequence
-from typing import IO, Final
+from typing import Final
 
 from ddb.client.generated.queues.queues import Task
 from ddb.client.job_endings import ENDING
@@ -31,6 +28,7 @@ from ddb.client.values import to_wire
 from ddb.protocol.commands import TRACEBACK_BYTES_MAX
 from ddb.tools.cli.console import OK, complain
 from ddb.tools.cli.formats import as_variables, raw_bytes
+from ddb.tools.cli.input_file import file_of, was_read
 from ddb.tools.cli.locks.job import KILLED, OF_SIGNAL, Job
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.clock import now
@@ -82,9 +80,9 @@ class ItemJob(Job):
         data = raw_bytes(value)
         if not isinstance(task.value, bytes) and b"\n" not in data and b"\0" not in data:
             data += b"\n"  # the shell's `read` fails on a line without one
-        with _file_of(data) as stdin, _copied_stderr(self._tail) as stderr, self._witnessing():
+        with file_of(data) as stdin, _copied_stderr(self._tail) as stderr, self._witnessing():
             code = self.run(env, stdin.fileno(), stderr)
-            self.missed_value = "DDB_VALUE" not in env and not _was_read(stdin.fileno())
+            self.missed_value = "DDB_VALUE" not in env and not was_read(stdin.fileno())
             return code
 
     def _may_start(self) -> bool:
@@ -155,35 +153,6 @@ class ItemJob(Job):
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._witness.wait(None if is_last else WITNESS_S)
         return -(self._witness.returncode or 0) in ENDING
-
-
-@contextlib.contextmanager
-def _file_of(data: bytes) -> Iterator[IO[bytes]]:
-    """Yield an unread file with `data`. Unlike a pipe, it lets the program seek, and can't block this process."""
-    with tempfile.TemporaryFile(dir=_folder_that_records_reads()) as file:
-        file.write(data)
-        file.seek(0)
-        os.utime(file.fileno(), (0, time.time()))
-        yield file
-
-
-@functools.cache
-def _folder_that_records_reads() -> str | None:
-    """The usual folder for temporary files, or the one in memory if the usual one is mounted with noatime."""
-    for folder in (tempfile.gettempdir(), "/dev/shm"):
-        with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
-            os.pwrite(file.fileno(), b"x", 0)
-            os.utime(file.fileno(), (0, time.time()))
-            os.pread(file.fileno(), 1, 0)
-            if _was_read(file.fileno()):
-                return folder
-    return None
-
-
-def _was_read(descriptor: int) -> bool:
-    """Whether a program has read from a `_file_of`. The position alone can't tell, because on Linux, /dev/stdin opens
-    the file again."""
-    return os.lseek(descriptor, 0, os.SEEK_CUR) > 0 or os.fstat(descriptor).st_atime > 0
 
 
 @contextlib.contextmanager
