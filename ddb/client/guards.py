@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ddb.client.runtime.blocks import Holds
-from ddb.errors import LockLost
+from ddb.errors import BadRequest, LockLost
 from ddb.protocol.commands import NESTED_FIELDS
 from ddb.protocol.grammar import READS
 
@@ -29,6 +29,17 @@ def require(holds: Holds) -> None:
         if hold.lost:
             hold.refuse(is_lost=True)
             raise LockLost(f"The {title} was lost; another client may now hold it.")
+
+
+def require_open(buffered: Holds, holds: Holds) -> None:
+    """Raise BadRequest if writes were `buffered` under a lock that is no longer among the caller's `holds`. They could
+    overwrite those of its next holder."""
+    for hold, title in buffered.items():
+        if hold not in holds:
+            raise BadRequest(
+                f"A write was buffered under the {title}, but would be sent after its release, so nothing was sent. "
+                "Write with the client itself, or hold the lock around the whole pipeline or `take`."
+            )
 
 
 class Guarded(dict[str, Any]):

@@ -34,6 +34,7 @@ BREAKS = [
     Break('return tx.items("a/")', 'return list(tx.items("a/"))'),
     Break("ddb.Client(servers, 60)", "ddb.Client(servers, 60, unreachable_s=5)"),
     Break('db.put("state", "stopped")', 'other_db.put("state", "stopped")'),
+    Break('task.put("total", n)', 'db.put("total", n)'),
     Break("lock.release()", "with contextlib.suppress(ddb.LockLost): lock.release()"),
     Break('db.lock("a")', 'db.lock("a", wait_s=3600)'),
     Break('db.keys("user/*")', 'db.keys("user/")'),

@@ -6,7 +6,7 @@ import marshal
 from collections.abc import Callable
 from typing import Any, Final
 
-from ddb.client import deferred, requests, results
+from ddb.client import deferred, guards, requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.listings import Listing, first_page
 from ddb.client.aio.sessions.numbering import is_write
@@ -14,6 +14,7 @@ from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.retrying import is_transient
+from ddb.client.runtime.blocks import Holds, holds_of
 from ddb.client.transport.steps import Outcome
 from ddb.errors import BadRequest, DdbError, OutcomeUnknown
 from ddb.protocol.phrases import TRY_AGAIN
@@ -59,6 +60,7 @@ class Pipeline:
         self._db = db
         self._timeout_s = timeout_s
         self.calls: list[Later[Any]] = []  #: The buffered calls that have not been sent yet.
+        self._holds: Holds = {}  # under which their writes were buffered
 
     def put(
         self,
@@ -108,6 +110,8 @@ class Pipeline:
 
     def _add[T](self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> Later[T]:
         deferred.check(request)
+        if (holds := holds_of(self._db)) and is_write(request):
+            self._holds |= holds
         call = Later(request, read)
         self.calls.append(call)
         return call
@@ -121,8 +125,8 @@ class Pipeline:
         >>> visits.result.value
         1
         """
-        calls = self.calls
-        self.calls = []
+        calls, holds = self.calls, self._holds
+        self.calls, self._holds = [], {}
         if not calls:
             return
         # An interrupt may come at any moment from here on. No call may then claim that it was not sent.
@@ -133,6 +137,7 @@ class Pipeline:
             call._outcome = unknown
         began_at = now()
         try:
+            guards.require_open(holds, holds_of(self._db))
             outcomes = await self._db._call_many([call.request for call in calls], self._timeout_s)
         except DdbError as error:  # nothing was sent
             outcomes = [error] * len(calls)

@@ -379,6 +379,42 @@ async def test_a_guarded_pipeline_sends_its_exactly_once_writes_together(sim):
     assert [count.result for count in counts] == [*range(1, 101)]
 
 
+@simulated()
+async def test_a_pipeline_refuses_to_send_a_write_after_its_lock_is_released(sim):
+    db = sim.connect()
+    pipe, lock = db.pipeline(), db.lock(NAME)
+    async with lock:
+        put = pipe.put(KEY, 1)
+    async with lock:  # somebody else may have held it in between
+        with pytest.raises(ddb.BadRequest, match="after its release, so nothing was sent"):
+            await pipe.send()
+        assert put.error.definite and await db.get(KEY) is None
+        pipe.put(KEY, 2)
+        await pipe.send()
+        read = pipe.get(KEY)
+    await pipe.send()
+    assert read.result.value == 2
+
+
+@pytest.mark.parametrize("write", [lambda task: task.put(KEY, 2), lambda task: task.delete(KEY)])
+@simulated()
+async def test_a_task_fails_if_its_write_would_be_sent_after_its_lock_is_released(sim, write):
+    db = sim.connect()
+    queue = db.queue("q")
+    await db.put(KEY, 1)
+    for item in "ab":
+        await queue.put(item)
+    with pytest.raises(ddb.BadRequest, match="after its release"):
+        async with queue.take() as task, db.lock(NAME):
+            write(task)
+    assert (await db.get(KEY)).value == 1
+    async with queue.take() as task:
+        async with db.lock(NAME):
+            task.enqueue(queue, "c")  # this overwrites nothing
+        task.put(KEY, task.value)
+    assert ((await db.get(KEY)).value, await queue.get(1)) == ("b", "c")
+
+
 # ---------------------------------------------------------------- release
 
 

@@ -59,6 +59,7 @@ class Attempt:
         self.patience: Patience | None = None  # a worker's, with which all requests wait through an outage
         self.claimed: Claim | None = None
         self.writes = deferred.Writes(FINISH_WRITES)  # to apply with the completion
+        self._holds: blocks.Holds = {}  # under which they were buffered
         self.earlier: BaseException | None = None  # the program was handling it before the work began
         self._queue = queue
         self._db = queue.client
@@ -147,6 +148,11 @@ class Attempt:
             self._limit = TimeLimit(limit_s, runner or Runner(), self._support.starter, while_hung)
         return math.inf if self._limit is None else self._limit.end_at
 
+    def write(self, operation: dict[str, Any]) -> None:
+        """Buffer a put or delete until the completion."""
+        self.writes.add(operation)
+        self._holds |= blocks.holds_of(self._db)
+
     async def _while_hung(self, claim: Claim, error: OutOfTime, background: Background) -> None:
         def patience(error: DdbError, waited_s: float) -> float:
             return math.inf if self.claimed is claim else 0.0
@@ -203,7 +209,7 @@ class Attempt:
         lease.stop_renewing()
         # Only a lease with a claim blocks an item. Its revocation must go on even if this task is interrupted.
         ending = None if is_reusable else lease.revoke_in_background()
-        self.writes = deferred.Writes(FINISH_WRITES)
+        self.writes, self._holds = deferred.Writes(FINISH_WRITES), {}
         self.claimed = None
         if ending is not None:
             await ending.wait()
@@ -217,13 +223,14 @@ class Attempt:
         if lease.is_inherited:
             raise LockLost("This item was claimed by the parent process; a forked child can't complete it.")
         patience = self.patience or (lambda _, waited_s: self.ttl_s - waited_s)
+        holds = blocks.holds_of(self._db)
         try:
             self.writes.originals.check()
+            guards.require_open(self._holds, holds)
         except BadRequest as error:  # a retry would repeat the work, and meet the same bug
             await self._set_aside(error, patience)
             raise
         completion = queue.completion(claim.number, lease.id, writes)
-        holds = blocks.holds_of(self._db)
         completion = guards.guarded(completion, holds) if writes else completion
         take = [following.build_take(lease)] if following is not None and not lease.lost else []
         self._completion = completion

@@ -290,11 +290,11 @@ class Task:
         Raises `BadRequest` or `TooLarge` immediately if `value` can't be stored. The value is copied.
         """
         end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
-        self._attempt.writes.add({"op": "put", "key": key, "value": value, **end})
+        self._attempt.write({"op": "put", "key": key, "value": value, **end})
 
     def delete(self, key: str) -> None:
         """Delete `key` in the transaction that completes the item."""
-        self._attempt.writes.add({"op": "delete", "key": key})
+        self._attempt.write({"op": "delete", "key": key})
 
     def enqueue(self, queue: Queue, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> None:
         """Add `value` to `queue` in the transaction that completes the item. See `Queue.put` for the options.
