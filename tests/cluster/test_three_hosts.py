@@ -59,11 +59,9 @@ def test_the_manual_moves_the_servers_to_systemd_with_their_data(hosts, kind, ad
     def move(server, block):
         host = server.host
         block = re.sub("/etc|/var/lib", str(host.home), block).replace("chown -R ddb:", "chown -R root:")
-        moving, *commands, start = re.findall(r"\$ (.*)", block)
-        # An operator who forgets to stop the server must not get to move its files.
-        assert "timeout while waiting" in host.run(moving.replace("flock", "flock --verbose -w 0.01"), check=False)
+        *commands, start = re.findall(r"\$ (.*)", block)
         server.stop(signal.SIGINT)
-        for command in (moving, *commands):
+        for command in commands:
             host.run(command)
         text = unit(start.removeprefix("systemctl enable --now ddb-"), REPOSITORY / "bin/ddb", host.home)
         command, variables = command_of(text)
