@@ -405,7 +405,8 @@ def _write(
     if (tag := request.headers.get("if-match")) is not None:
         revisions = _revisions(tag, suffix())
         if tag != "*" and not revisions:
-            raise HttpError(412, 'If-Match needs an ETag of this cluster, without W/, or a revision such as "7".')
+            status = 412 if _ANY_ETAGS.fullmatch(tag) else 400  # a malformed tag must not pass for a conflict
+            raise HttpError(status, 'If-Match needs an ETag of this cluster, without W/, or a revision such as "7".')
         conditions.append({"exists": True} if tag == "*" else {"rev": revisions[0]})
         if len(revisions) > 1:
             content[ANY_REV] = tuple(revisions)

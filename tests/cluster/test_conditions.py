@@ -144,7 +144,7 @@ HEADERS = [  # the name, a false value and a true one
     ("If-Match", '"1", "2"', '"1", "REV"'),
     ("If-Match", '"1", "2"', '"REV", "1"'),
     ("If-Match", 'W/"REV"', '"0REV"'),
-    ("If-Match", "REV", "*"),
+    ("If-Match", '"REV@other"', "*"),
     ("If-None-Match", "*", '"1"'),
     ("If-None-Match", '"1", "REV"', '"1", "2"'),
     ("If-None-Match", 'W/"REV"', 'W/"1"'),

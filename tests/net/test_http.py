@@ -389,9 +389,7 @@ def test_etags_become_the_condition_of_the_write(headers: dict[str, str], condit
         assert routed(method, "/kv/a", b"v", headers).request.get("if") == conditions
 
 
-@pytest.mark.parametrize(
-    "tag", ['W/"12"', '"12@c2"', '"12@"', '"abc"', "12", '"1e1"', '"-1"', '"99999999999999999999999"']
-)
+@pytest.mark.parametrize("tag", ['W/"12"', '"12@c2"', '"12@"', '"abc"', '"1e1"', '"-1"', '"99999999999999999999999"'])
 def test_a_foreign_etag_matches_nothing(tag: str) -> None:
     assert routed("PUT", "/kv/a", b"v", {"if_match": tag}).status == 412
 
@@ -416,6 +414,8 @@ def test_a_foreign_etag_matches_nothing(tag: str) -> None:
         ("PUT", "/kv/a", b"{", {"content_type": "application/json"}, 400),
         ("PUT", "/kv/a", b"NaN", {"content_type": "application/json"}, 400),
         ("PUT", "/kv/a", b"v", {"if_match": 'W/"1", "x"'}, 412),
+        ("PUT", "/kv/a", b"v", {"if_match": "12"}, 400),
+        ("PUT", "/kv/a", b"v", {"if_match": ""}, 400),
         ("PUT", "/kv/a", b"v", {"if_none_match": '"x"'}, 400),
         ("PUT", "/kv/a", b"v", {"if_none_match": '"1", 2'}, 400),
         ("PUT", "/kv/a", b"v", {"content_range": "bytes 3-3/4"}, 400),
