@@ -115,7 +115,7 @@ class IncrResult(int):
         self.ttl_s = ttl_s
 
 
-@is_no_value("Use its `items`, as in `if result.items:`, or write `result is not None`.")
+@is_no_value("Use its `items`, as in `if result.items:`.")
 @dataclass(frozen=True, slots=True)
 class ScanResult:
     """The `items` of a scan, as of revision `rev`; iterable. `more` is true if `limit` has left some out."""
@@ -169,7 +169,7 @@ class Change(Event):
     client: int | None = None
 
 
-@is_no_value("Use its `changes`, as in `if page.changes:`, or write `page is not None`.")
+@is_no_value("Use its `changes`, as in `if page.changes:`.")
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
     """Past `changes`, as of revision `rev`; iterable. `more` is true if `limit` has left some out. `oldest` is the
