@@ -76,7 +76,7 @@ BREAKS = [
     Break("ddb history KEY --json", "ddb history KEY --json --limit 100"),
     Break("ddb history flags/", "ddb history --prefix flags/"),
     Break("?start=&end=b", "?end=b"),
-    Break('headers["ETag"]', 'headers["X-Ddb-Rev"]'),
+    Break("""int(etag.strip('"'))""", """int(etag.strip('"').split("@")[0])"""),
     Break(
         "?revision=7",
         "?rev=7",
@@ -97,6 +97,7 @@ BREAKS = [
     Break("ddb export FILE", "ddb export FILE && chmod 640 FILE"),
     Break("ddb sim --faults mute", "ddb sim --faults one-way"),
     Break("if db.get(key):", "if db.get(key) is not None:"),
+    Break("if db.scan(prefix):", "if db.count(prefix):"),
     Break("db.scan(prefix)", "db.scan(prefix, limit=1000)"),
     Break("db.items(prefix)", "db.scan_all(prefix)"),
     Break("db.count(prefix, limit=1)", "db.count(prefix)"),
