@@ -17,14 +17,15 @@ const THEIRS_CHARACTERS = 20000;
 const INVALID = "This is not valid JSON, so nothing was saved.";
 const UP_TO_DATE = /^(Saved|No changes to save)\. ?/; // the next edit makes these messages wrong
 const DONE = { put: "saved", delete: "deleted" };
+const UNCONFIRMED = [undefined, "timeout", "internal"]; // a write that fails with such an error may still be applied
 
 // The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist. If it couldn't be read, or only from a
-// stale copy, its `doubt` is "unread" or "stale".
-let open = { key: "", rev: 0, value: "", draft: draftOf("") };
+// stale copy, its `doubt` is "unread" or "stale". `unconfirmed` lists the writes since then whose outcome is unknown.
+let open = { key: "", rev: 0, value: "", draft: draftOf(""), unconfirmed: [] };
 export let chosen = ""; // the key that is open or being opened; a change sends #editor the event "chosen"
 let conflict = null; // if a write's condition failed: its `op`, and the `rev` and `type` that the key really had
 let choice = 0; // incremented whenever a key is opened, so that a late reply for the previous key is ignored
-let [isWriting, isRefreshing] = [false, false];
+let [isLoading, isWriting, isRefreshing] = [false, false, false];
 
 const typedKey = () => keyIn($("#key").value);
 const isNew = () => !open.rev || typedKey() !== open.key;
@@ -34,7 +35,7 @@ const isInUse = () => isInHistory() || document.activeElement === $("#value"); /
 const isGone = () => (open.reported ?? open.rev) === 0;
 export const isChosenGone = () => open.key === chosen && !open.doubt && isGone();
 const mayLeave = () => !isEdited() || confirm("Discard your unsaved changes?");
-const isLocked = () => isStale || open.doubt === "unread";
+const isLocked = () => isStale || isLoading || open.doubt === "unread";
 const tell = (text) => say($("#told"), text);
 
 /** Open `key`. Returns false if the visitor prefers to keep unsaved changes. */
@@ -73,30 +74,27 @@ export function create(folder) {
 
 /** Treat the open key as a new one, and show the message `why`. Revisions of a replaced cluster are meaningless. */
 export function forget(why) {
-  open = { ...open, rev: 0 };
+  open = { ...open, rev: 0, unconfirmed: [] };
   clearChanges();
   showState();
   tell(why);
 }
 
-/** Find out whether somebody else has changed the open key. This reads the value only if it has changed. */
+/** Find out whether the key has changed, through an unconfirmed write or another client. Only then read its value. */
 export async function refresh() {
-  if (isWriting || isRefreshing || open.key !== chosen) return;
+  if (isLoading || isWriting || isRefreshing) return;
   // Try again after a failed read, and replace a stale copy when the outage is over.
-  if ((open.doubt === "unread" || (open.doubt && !isStale)) && !isEdited()) {
-    isRefreshing = true;
-    await readKey(chosen, isEdited);
-    isRefreshing = false;
-    return;
-  }
-  if (isNew() || conflict || isStale) return;
-  const mine = open;
+  if ((open.doubt === "unread" || (open.doubt && !isStale)) && !isEdited()) return readKey(chosen);
+  const [mine, key] = [open, typedKey()];
+  const awaited = mine.unconfirmed.findLast(({ request }) => request.key === key)?.request;
+  if (isStale || (!awaited && (isNew() || conflict))) return;
   isRefreshing = true;
-  const { items } = await ask({ op: "scan", start: mine.key, end: `${mine.key}\0`, keys_only: true }, true);
-  const isNews = items && (items[0]?.rev ?? 0) !== (mine.reported ?? mine.rev);
-  const now = isNews && (await ask({ op: "get", key: mine.key }, true));
+  const { items } = await ask({ op: "scan", start: key, end: `${key}\0`, keys_only: true }, true);
+  const isNews = items && (items[0]?.rev ?? 0) !== (awaited?.if.rev ?? mine.reported ?? mine.rev);
+  const now = isNews && (await ask({ op: "get", key }, true));
   isRefreshing = false;
-  if (!now?.ok || open !== mine || open.key !== chosen || isNew() || conflict || isWriting) return;
+  if (!now?.ok || open !== mine || typedKey() !== key || isLoading || isWriting || recognize(key, now)) return;
+  if (isNew() || conflict) return;
   mine.reported = now.found ? now.rev : 0;
   if (!now.found && mine.ttl) tell("This key has expired or been deleted.");
   else if (!now.found && mine.lease) tell("This key was deleted, or its lease expired or was revoked.");
@@ -114,12 +112,14 @@ function enter(field) {
   $("#fields").scrollIntoView({ block: "nearest" });
 }
 
-/** Read `key`, and show it in the editor. Returns false if by then another key was opened, or `isTooLate()`. */
-async function readKey(key, isTooLate = () => false) {
+/** Read `key`, and show it in the editor. Returns false if by then another key was opened. */
+async function readKey(key) {
   const mine = ++choice;
+  isLoading = true; // the reply replaces the fields, so they must not accept input
+  showState();
   setChosen(key);
   const reply = await read({ op: "get", key });
-  if (mine !== choice || isTooLate()) return false;
+  if (mine !== choice) return false;
   const doubt = !reply.ok ? "unread" : "lag" in reply && "stale";
   const absent = reply.message ?? (doubt ? "This copy doesn't have this key." : "This key doesn't exist.");
   load({ key, rev: 0, value: "", ...(reply.found && reply), doubt }, absent);
@@ -130,9 +130,9 @@ async function readKey(key, isTooLate = () => false) {
 function load({ key, rev, value, ttl, doubt }, absent) {
   $("#key").value = keyText(key);
   if (key !== open.key) $("#value").scrollTop = 0;
-  open = { key, rev, ttl, value, doubt, draft: draftOf(value) };
+  open = { key, rev, ttl, value, doubt, draft: draftOf(value), unconfirmed: [] };
   showDraft(open.draft);
-  conflict = null;
+  [conflict, isLoading] = [null, false];
   showState();
   const expiry = ttl ? `. The key expires at ${dateAndTime(Date.now() + 1000 * ttl)}.` : "";
   tell(rev ? `Revision ${number(rev)}${expiry}` : absent);
@@ -154,7 +154,8 @@ function showState() {
   const isForbidden = !canWrite(typedKey());
   const isViewed = isLocked() || (isForbidden && !isNew());
   const unread = open.doubt === "unread" && "This key can't be read";
-  say($("#doing"), unread || (isViewed ? "View key (read-only)" : isNew() ? "New key" : "Edit key"));
+  const doing = isViewed ? "View key (read-only)" : isNew() ? "New key" : "Edit key";
+  say($("#doing"), unread || (isLoading ? "Loading …" : doing));
   $("#editor").classList.toggle("unread", !!unread);
   $("#editor").classList.toggle("forbidden", isForbidden && !unread);
   $("#unsaved").hidden = !isEdited();
@@ -170,7 +171,7 @@ function showState() {
 
 // --- writing
 
-/** The `fields` with which a put keeps the lease of `key`, or the time that it has left. Or else a failed reply. */
+/** The `rev` of `key`, and the `fields` with which a put keeps its lease or remaining time. Or else a failed reply. */
 export async function expiryOf(key) {
   const reply = await ask({ op: "lease_list", key }, true);
   if (!reply.ok) return reply;
@@ -178,7 +179,7 @@ export async function expiryOf(key) {
   if (!now.ok) return now;
   const fields = { lease: reply.leases[0]?.lease, ttl: now.items[0]?.ttl };
   if (fields.ttl) fields.keep_ttl = true; // `ttl` then applies only if the key has just expired
-  return { ok: true, fields };
+  return { ok: true, rev: now.items[0]?.rev, fields };
 }
 
 // A key that is gone has no lease or time to keep. A lock that came back this way would be held forever.
@@ -186,38 +187,62 @@ const mayBePermanent = () => confirm("This key was set to expire. Restore it as 
 
 /** Put or delete the key in the editor, if its revision is `rev`. */
 async function write(op, rev) {
-  const [key, sent, mine] = [typedKey(), draft(), choice];
+  const [key, sent, mine, from] = [typedKey(), draft(), choice, open];
   const request = { op, key, if: { rev } };
-  const fail = (reply, isCertain) => {
-    const why = reply.error === "no_leader" ? "The cluster has no leader." : reply.message;
-    tell(isCertain ? `Not ${DONE[op]}. ${why}` : why);
+  const fail = ({ error, message }) => {
+    const why = error === "no_leader" ? "The cluster has no leader." : message;
+    tell(from.unconfirmed.length ? `The earlier write is still unconfirmed. ${why}` : `Not ${DONE[op]}. ${why}`);
   };
   tell(op === "put" ? "Saving …" : "Deleting …");
   if (op === "put") {
     request.value = valueOf(sent);
-    const expiry = await expiryOf(key);
-    if (!expiry.ok) return fail(expiry, true);
-    Object.assign(request, expiry.fields);
+    const isCopy = from.rev && key !== from.key; // a copy expires together with its original
+    const now = await expiryOf(isCopy ? from.key : key);
+    if (!now.ok) return fail(now);
+    const isSame = !isCopy && now.rev === from.rev && format(request.value) === format(from.value);
+    if (isSame && !from.unconfirmed.length) return tell(open === from ? "No changes to save." : "");
+    if (isCopy && !now.rev && (from.ttl || from.lease) && !mayBePermanent()) return tell("Not saved.");
+    Object.assign(request, now.fields, isCopy && { keep_ttl: undefined });
   }
   const reply = await ask(request);
-  if (!reply.ok) return fail(reply, reply.error === "no_leader");
+  if (!reply.ok && !UNCONFIRMED.includes(reply.error)) return fail(reply);
+  if (!reply.ok) {
+    from.unconfirmed.push({ request, sent });
+    const why = reply.error === "internal" ? reply.message : "The cluster didn't confirm it.";
+    return tell(`${keyText(key)} may or may not have been ${DONE[op]}. ${why}`);
+  }
   // Read the value back to show what was stored, because ddb may round a number.
   const stored = op === "put" && reply.applied && (await ask({ op: "get", key }, true));
   // If the visitor has opened another key in the meantime, only report the result.
   const hasLeft = typedKey() !== key || choice !== mine;
   if (hasLeft) return tell(`${keyText(key)} was ${reply.applied ? "" : "not "}${DONE[op]}.`);
-  if (!reply.applied) return showConflict(op, rev, reply);
+  if (!reply.applied) return recognize(key, reply) || showConflict(op, rev, reply);
+  showWritten({ request, sent }, stored.rev === reply.rev ? stored : { rev: reply.rev });
+}
+
+/** If an unconfirmed write explains the state `now` of `key`, report that write as done and return true. */
+function recognize(key, now) {
+  const rounded = (value) => JSON.stringify(JSON.parse(format(value))); // ddb may round a number
+  const explains = ({ op, value, if: { rev } }) =>
+    op === "delete" ? !now.found : now.found && now.rev !== rev && rounded(now.value) === rounded(value);
+  const applied = open.unconfirmed.findLast(({ request }) => request.key === key && explains(request));
+  if (applied) showWritten(applied, now.found ? now : {});
+  return !!applied;
+}
+
+/** Show that `request`, made from the draft `sent`, was applied. `stored` has whatever is known about the result. */
+function showWritten({ request, sent }, stored) {
+  const { op, key, value, rev, ttl, lease } = { ...request, ...stored };
   setChosen(key);
-  if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted at revision ${number(reply.rev)}.`);
+  if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted${rev ? ` at revision ${number(rev)}` : ""}.`);
   if (isShown(sent)) {
-    load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
+    load({ key, rev, value, ttl });
     return tell(`Saved. ${$("#told").textContent}`);
   }
-  const { value, ttl, lease } = request;
-  [open, conflict] = [{ key, rev: reply.rev, value, ttl, lease, draft: sent }, null];
+  [open, conflict] = [{ key, rev, value, ttl, lease, draft: sent, unconfirmed: [] }, null];
   showChanges(open, putBack);
   showState();
-  tell(`Saved as revision ${number(reply.rev)}. Your latest edits are still unsaved.`);
+  tell(`Saved as revision ${number(rev)}. Your latest edits are still unsaved.`);
 }
 
 /** Write an old value of the open key, as if the visitor had typed and saved it. */
@@ -233,7 +258,7 @@ async function putBack({ value, ttl, leased }) {
   isWriting = true;
   await write("put", isGone() ? 0 : open.rev);
   isWriting = false;
-  const hasFailed = open === mine && !conflict;
+  const hasFailed = open === mine && !conflict && !mine.unconfirmed.length;
   if (hasFailed && isShown(restored)) showDraft(before);
   showState();
 }
@@ -261,9 +286,7 @@ function act(action) {
   if (mistake) return tell(`${INVALID} See ${mistake}.`);
   if (action === "anyway" && !conflict.rev && (open.ttl || open.lease) && !mayBePermanent()) return;
   if (action === "anyway") return write("put", conflict.rev);
-  if (isNew()) return write("put", 0);
-  if (!isGone() && format(valueOf(draft())) === format(open.value)) return tell("No changes to save.");
-  return write("put", open.rev);
+  return write("put", isNew() ? 0 : open.rev);
 }
 
 $("#editor").addEventListener("submit", async (event) => {

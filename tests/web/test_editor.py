@@ -18,6 +18,25 @@ PIECES = ["", " ", "\t", "\0", "\ufeff", "\xa0", "\x85", "\u2028", "🦉", "e\u0
 NAMES = ["z", "10", "2", "0", "__proto__", "toJSON", "", "🦉", ',"1":', "\\"]
 LEAVES = [10**30, 1.0, -0.0, 1e300, 1e-7, 2**53 + 1, None, True, "3.10", "a\r\n", "7", {"$b64": "AP8="}, *PIECES]
 
+# `net.fault` replaces the reply to the next write: a "timeout" or a "lost" reply after the write was applied, or a
+# timeout for a write that is "dropped". `net.hold` delays reads of values. `net.pause()` stops the page's polls.
+NETWORK = """
+confirm = () => true;
+const [load, repeat] = [fetch, setInterval];
+if (top === window) window.net = { pause: (isPaused = true) => (net.isPaused = isPaused) };
+window.setInterval = (poll, ms) => repeat(() => top.net.isPaused || poll(), ms);
+window.fetch = async (address, options) => {
+  const [{ net }, { op }] = [top, JSON.parse(options?.body ?? "{}")];
+  if (op === "get") await net.hold;
+  const fault = ["put", "delete"].includes(op) && net.fault;
+  if (!fault) return load(address, options);
+  net.fault = null;
+  if (fault !== "dropped") await load(address, options);
+  if (fault === "lost") throw new TypeError();
+  return Response.json({ ok: false, error: "timeout", message: "Timed out." });
+};
+"""
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
@@ -27,7 +46,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def page(browser, cluster):
-    page = browser.open(f"http://{cluster.nodes[0].address}/#keys/", first="confirm = () => true")
+    page = browser.open(f"http://{cluster.nodes[0].address}/#keys/", first=NETWORK)
     yield page
     assert not page.complaints
     page.close()
@@ -35,7 +54,8 @@ def page(browser, cluster):
 
 @pytest.fixture
 def editor(page, cluster, request):
-    return Editor(page, cluster.client(), request.node.name)
+    yield Editor(page, cluster.client(), request.node.name)
+    page.run("confirm = () => true, net.pause(false), net.release?.(), net.hold = net.fault = null")
 
 
 class Editor:
@@ -356,3 +376,92 @@ def test_restoring_a_key_that_expired_while_open_asks_for_confirmation_once(edit
     page.run("window.questions = [], confirm = (question) => questions.push(question)")
     assert editor.save(button=button) == "a"
     assert page.run("questions") == ["This key was set to expire. Restore it as a permanent key?"]
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_saving_the_loaded_value_over_another_clients_change_is_a_conflict(editor, page, is_noticed):
+    editor.open(False)
+    page.run(f"editor.value.focus(), net.pause({json.dumps(not is_noticed)})")
+    editor.put(True)
+    if is_noticed:
+        page.wait_text("#told", "Another client changed this key")
+    assert editor.save("another client changed the key first") is True
+    assert editor.save("Saved.", "[value=anyway]") is False
+
+
+@pytest.mark.parametrize(("fault", "is_repeated"), [("timeout", False), ("lost", True), ("dropped", True)])
+@pytest.mark.parametrize("action", ["save", "copy", "restore", "delete"])
+def test_an_unconfirmed_write_is_reported_as_done_once_the_key_shows_it(editor, page, action, fault, is_repeated):
+    editor.open(0.1, 2)
+    page.run(f"net.pause(), net.fault = '{fault}'")
+    if action in ("save", "copy"):
+        page.type("#value", "0.10000000000000000001")
+    if action == "copy":
+        editor.key += " copy"
+        page.type("#key", editor.key)
+    button = {"restore": "#past header button", "delete": "[value=delete]"}.get(action, ".main")
+    done, value = ("Deleted", None) if action == "delete" else ("Saved. Revision", 0.1)
+    editor.save("may or may not have been", button)
+    if is_repeated:
+        editor.save(done, "[value=delete]" if action == "delete" else ".main")
+    page.run("net.pause(false)")
+    page.wait_text("#told", done)
+    assert editor.get().get("value") == value and page.run("conflict.hidden && unsaved.hidden")
+
+
+def test_an_unconfirmed_save_keeps_later_edits_and_takes_no_credit_for_another_value(editor, page):
+    editor.open("old")
+    page.run("net.pause(), net.fault = 'timeout'")
+    page.type("#value", "first")
+    editor.save("may or may not")
+    page.type("#value", "second")
+    page.run("net.pause(false), net.fault = 'dropped'")
+    page.wait_text("#told", "Your latest edits are still unsaved.")
+    assert editor.save("may or may not") == "first"
+    editor.put("theirs")
+    page.wait_text("#told", "Another client changed this key")
+    assert editor.save("another client changed the key first") == "theirs"
+
+
+@pytest.mark.parametrize("suffix", ["", " next"])
+def test_the_editor_accepts_no_input_while_a_key_loads(editor, page, suffix):
+    editor.open("old")
+    page.run("net.pause(), void (net.hold = new Promise((done) => (net.release = done)))")
+    editor.key += suffix
+    editor.put("new")
+    page.run(f"import('./web/editor.js').then(({{ choose }}) => choose({json.dumps(editor.key)}))")
+    editor.replace("old", "typed")
+    assert page.run("[editor.value.value, editor.key.readOnly]") == ["old", True]
+    assert page.text("#doing") == "Loading …" and page.run("editor.querySelector('.main').disabled")
+    page.run("net.release()")
+    page.wait_text("#doing", "Edit key")
+    editor.replace("new", "typed")
+    assert editor.save() == "typed"
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_a_copy_expires_together_with_its_original(editor, page, is_taken):
+    lease = editor.db.call({"op": "lease_grant", "ttl": 3600})["lease"]
+    for expiry, told in (({"ttl": 600}, "expires at"), ({}, "Saved."), ({"lease": lease}, "expires with its lease")):
+        editor.open("a", **expiry)
+        editor.key += " copy"
+        page.type("#key", editor.key)
+        if is_taken:
+            editor.put("b", ttl=7200)
+            editor.save("already exists")
+        assert editor.save("Saved.", "[value=anyway]" if is_taken else ".main") == "a"
+        page.wait_text("#told", told)
+        assert expiry.get("ttl", 0) / 2 <= editor.get().get("ttl", 0) <= expiry.get("ttl", 0)
+    editor.db.call({"op": "lease_revoke", "lease": lease})
+    assert not editor.get()["found"]
+
+
+def test_copying_a_key_that_has_expired_asks_before_making_it_permanent(editor, page):
+    editor.open("a", ttl=3600)
+    editor.db.delete(editor.key)
+    editor.key += " copy"
+    page.type("#key", editor.key)
+    page.run("void (confirm = () => false)")
+    assert editor.save("Not saved.") is None
+    page.run("void (confirm = () => true)")
+    assert editor.save("Saved.") == "a" and "expires" not in page.text("#told")
