@@ -234,6 +234,7 @@ function recognize(key, now) {
 function showWritten({ request, sent }, stored) {
   const { op, key, value, rev, ttl, lease } = { ...request, ...stored };
   setChosen(key);
+  $("#editor").dispatchEvent(new CustomEvent("written", { detail: { event: op, key, rev } }));
   if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted${rev ? ` at revision ${number(rev)}` : ""}.`);
   if (isShown(sent)) {
     load({ key, rev, value, ttl });

@@ -23,7 +23,7 @@ let listed = cluster;
 
 const isSeen = () => !document.hidden && !$("#keys").hidden;
 const folder = () => listing.prefix.slice(0, listing.prefix.lastIndexOf("/") + 1);
-const shortName = (name) => keyText(name.slice(folder().length) || name);
+const shortName = (name) => keyText((name.startsWith(listing.prefix) && name.slice(folder().length)) || name);
 const foundLink = (key) => [...$("#matches").querySelectorAll("a")].find((link) => link.title === keyText(key));
 const linkTo = (key) => lines.get(key)?.querySelector("a") ?? foundLink(key) ?? deletedLink(key) ?? $("#list");
 
@@ -187,6 +187,8 @@ $("#editor").addEventListener("chosen", () => {
   showAddress();
   show();
 });
+// The listing's watch reports only the keys with its prefix.
+$("#editor").addEventListener("written", ({ detail }) => detail.key.startsWith(listing.prefix) || noteDeleted(detail));
 addEventListener("stale", () => ($("#new").disabled = isStale));
 
 // The arrow keys move through the search field, the table and the lists below it. Escape leaves the editor.

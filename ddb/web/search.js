@@ -18,7 +18,9 @@ const matches = $("#matches");
 let search = null; // its `text` and `link`, the `prefixes` that are left, the key to `start` at, and the keys `seen`
 
 /** `text` without its letter case. Both conversions are needed, for letters such as "İ", "ß" and the final sigma. */
-const folded = (text) => text.toLowerCase().replaceAll("i\u0307", "i").toUpperCase().normalize();
+export const folded = (text) => text.toLowerCase().replaceAll("i\u0307", "i").toUpperCase().normalize();
+
+export const isSearching = () => search !== null;
 
 /** Search for `text`, unless that is the current search. "" ends it. `link(key)` makes the link that opens a key. */
 export function searchFor(text, link) {

@@ -159,3 +159,37 @@ def test_a_user_finds_only_the_keys_that_it_may_read_also_without_a_leader(tmp_p
             page.wait_text("#stale", "may lack changes", 30)
             assert found(page, "flags") == ["flags/banner", "flags/dark"]
             assert "other" not in page.text("#searched")
+
+
+def deleted(page, text):
+    """Search for `text`, and return the names under Deleted keys."""
+    page.type("#find", text)
+    page.click("#deleted summary")
+    page.wait("gone.closest('details').innerText.includes('in the history')")
+    return page.text("#gone-note"), page.run("[...gone.querySelectorAll('a')].map((link) => link.title).sort()")
+
+
+@pytest.mark.parametrize("user", ["admin", "app"])
+def test_deleted_keys_match_the_search_and_include_internal_keys_only_on_request(tmp_path, browser, user):
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        db, allow = cluster.client(), {"flags/": "rw", "site/": "r", "ddb/": "r"}
+        db.call({"op": "user_add", "name": "app", "hash": hash_token("app"), "allow": allow})
+        keys = ["flags/banner", "flags/dark", "site/BANNER/text", "site/flags/x"]
+        for key in [*keys, "ddb/lock/a"]:
+            db.put(key, 1)
+            db.delete(key)
+        db.put("flags/kept", 1)
+        with closing(browser.open(f"https://{cluster.nodes[0].address}/#keys")) as page:
+            sign_in(page, "app" if user == "app" else (cluster.registry.directory / "admin.ddb").read_text())
+            page.wait_text("#list", "flags/")
+            note, names = deleted(page, "")
+            assert names == keys and "To see internal keys, search for “ddb/”." in note
+            assert deleted(page, "ddb/lock")[1] == ["lock/a"]
+            assert deleted(page, "flags/")[1] == ["banner", "dark"]
+            assert deleted(page, "s/banner")[1] == ["flags/banner"]
+            assert deleted(page, "banner")[1] == ["flags/banner", "site/BANNER/text"]
+            page.click("#gone [title='flags/banner']")
+            page.wait_text("#past", "Restore")
+            page.click("#past header button")
+            page.wait_text("#gone-note", "1 deleted key in the history.")
+            assert not page.complaints
