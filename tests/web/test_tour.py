@@ -19,7 +19,7 @@ from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import wait
 from tests.support.proving import size
 from tests.support.up import Up
-from tests.web.picture import LAPTOP, PHONE, Box, assert_headline_fits_columns, boxes, labels, logs
+from tests.web.picture import LAPTOP, PHONE, Box, assert_headline_fits_columns, boxes, labels, logs, sign_in
 from tests.web.simulated_page import simulated_page
 
 pytestmark = needs_chromium
@@ -177,6 +177,26 @@ def test_the_tour_can_be_completed_on_a_real_cluster_using_only_the_next_button(
                 look(page, picture=Path(pictures, f"{number:02}-done"))
             page.click("#next")
         page.wait_text("#headline", "can survive 1 more failure.", 60)
+        assert not page.complaints
+        page.close()
+        up.stop()
+
+
+@pytest.mark.slow
+def test_the_tour_of_a_secured_cluster_waits_for_the_majority_to_return(browser: Browser, tmp_path: Path) -> None:
+    with Up(tmp_path, "--secure") as up:
+        up.wait_ready()
+        page = browser.open(f"https://{up.addresses[0]}/", *LAPTOP, prefers_reduced_motion="reduce")
+        sign_in(page, next(tmp_path.rglob("admin.ddb")).read_text())
+        page.wait_text("#headline", "can survive 1 more failure.", 60)
+        page.click("#guide")
+        while not page.text("#tour h2").startswith("Step 10 "):
+            page.click("#skip")
+        page.wait_text("#next", "Kill")
+        page.click("#next")
+        page.wait_text("#tour", "brings the members back for you")
+        assert page.text("#next").startswith("Waiting for n") and page.run("next.ariaDisabled") == "true"
+        page.wait_text("#tour", "That restored the majority", 90)
         assert not page.complaints
         page.close()
         up.stop()
