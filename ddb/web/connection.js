@@ -44,14 +44,13 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
       if (isRead) return { ok: false, message: `${barred.length ? "This node is not" : "No member is"} responding.` };
       return { ok: false, message: "Lost the connection. A write may or may not have been applied; check the key." };
     }
-    if (response.status !== 401 || !(await signIn(options.headers))) return reply;
+    if (response.status !== 401) return reply;
+    await signIn(options.headers);
   }
 }
 
 /** Get a token from the visitor, because a request with the headers `refused` got 401. */
 async function signIn(refused) {
-  const { Authorization: current } = headers();
-  if (refused.Authorization !== current) return current; // the visitor has signed in meanwhile
   if (location.protocol === "http:") {
     // Never send a token unencrypted: reload the page over HTTPS. But if the cluster has never answered without a
     // token, a proxy has served this page, and the proxy's port doesn't speak both protocols.
@@ -59,7 +58,13 @@ async function signIn(refused) {
     else say($("#headline"), "Signing in requires HTTPS. Turn it on in your proxy.");
     await new Promise(() => {}); // never resolves
   }
-  return askForToken();
+  return askForToken(refused, statusFor);
+}
+
+async function statusFor(token) {
+  const options = { method: "POST", headers: { Authorization: `Bearer ${token}` }, body: format({ op: "status" }) };
+  const response = send(url(server, "/rpc"), { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  return response.then((answered) => answered.json()).catch(() => ({}));
 }
 
 function setMembers(members) {

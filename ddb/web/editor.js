@@ -299,7 +299,7 @@ $("#editor").addEventListener("submit", async (event) => {
   // If the pressed button is hidden now, move the focus to the heading.
   if (event.submitter?.closest("[hidden]")) $("#doing").focus({ preventScroll: true });
 });
-addEventListener("beforeunload", (event) => isEdited() && event.preventDefault());
+addEventListener("beforeunload", (event) => isEdited() && !document.body.hidden && event.preventDefault());
 for (const type of ["stale", "rights"]) addEventListener(type, showState);
 $("#value").addEventListener("input", showState);
 $("#switch").addEventListener("input", showState);

@@ -16,7 +16,7 @@ import { parts, save, saved } from "./save.js";
 import { isThere, leaderOf } from "./states.js";
 import { showStory } from "./story.js";
 import { showStuck } from "./stuck.js";
-import { headers, signOut } from "./token.js";
+import { headers, restart } from "./token.js";
 import { Tour } from "./tour.js";
 import { typeOf, valueIn } from "./values.js";
 import { pause } from "./words.js";
@@ -25,6 +25,7 @@ import { showWork } from "./work.js";
 const CHECK_MS = 500; // events get their rows at least this often, also while the trace is silent
 const WRITE_ATTEMPTS = 3;
 const TABS = ["#live", "#keys", "#work", "#health"];
+const LIMITED_TABS = ["#keys", "#work"]; // for a user who is no administrator
 
 const old = saved(); // the saved recording, if this page was opened from a downloaded file
 const loaded = old ? null : parts();
@@ -119,10 +120,13 @@ $("#write").addEventListener("submit", async (submitted) => {
 });
 $("#write").addEventListener("input", (event) => say($("#write output"), hint(event.currentTarget.value.value)));
 $("#save").addEventListener("click", () => save(recording, loaded));
-$("#sign-out").addEventListener("click", () => close() && signOut());
+$("#sign-out").addEventListener("click", () => close() && restart());
+
+const tabOf = ({ hash }) => hash.split("/")[0]; // in "#keys/PREFIX", the part after the slash is for keys.js
+const isTabBarred = () => $(".limited") && !LIMITED_TABS.includes(tabOf(location));
 
 function turnTo() {
-  const tabOf = ({ hash }) => hash.split("/")[0]; // in "#keys/PREFIX", the part after the slash is for keys.js
+  if (isTabBarred()) history.replaceState(null, "", $("#to-keys").href);
   const name = old ? "#live" : TABS.includes(tabOf(location)) ? tabOf(location) : firstTab;
   drawn = "";
   document.querySelectorAll("main").forEach((one) => (one.hidden = `#${one.id}` !== name));
@@ -184,7 +188,8 @@ function lose(failure) {
   showTrouble(failure);
   noteTrouble(failure);
   $("#write").classList.add("leaderless");
-  openFirst(isLimited ? "#keys" : "#health");
+  if (isTabBarred()) turnTo();
+  openFirst("#health");
   // If the page may not try all members, it knows nothing about the cluster. The status bar links to the others.
   if (document.body.classList.toggle("stranded", !failure && barred.length > 0)) return;
   const members = recording.present.map((member) => ({ ...member, answers: false }));

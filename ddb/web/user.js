@@ -2,8 +2,7 @@
 // them to offer what will work.
 
 import { ask } from "./connection.js";
-import { $, say } from "./page.js";
-import { headers } from "./token.js";
+import { headers, setUser } from "./token.js";
 import { byBytes } from "./values.js";
 
 export let readable = [""]; // the prefixes that the user may read: sorted, and none inside another
@@ -23,7 +22,7 @@ export async function readStatus() {
   const [all, before] = [having("r", "rw").sort(byBytes), JSON.stringify(writable)];
   readable = all.filter((one) => !all.some((other) => other !== one && one.startsWith(other)));
   [writable, checked] = [having("rw"), headers().Authorization];
-  say($("#user"), user ? `Signed in as ${user}` : "");
+  setUser(user);
   if (JSON.stringify(writable) !== before) dispatchEvent(new Event("rights"));
   return reply;
 }

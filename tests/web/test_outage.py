@@ -90,7 +90,8 @@ def test_every_tab_works_without_a_leader_and_recovers_by_itself(tmp_path, brows
             keys.click("#editor .main")
             wait(lambda: db.get(KEY).value == "edited")
             keys.run("location.hash = 'health'")
-            assert "n1" not in keys.wait_text("#health", "administrator")
+            keys.wait(f"location.hash === '#{LINK}'")
+            assert "n1" not in keys.text("#health")
 
             health.wait_text("#items", "Drop")
             health.run("location.hash = 'health'")

@@ -285,7 +285,8 @@ def test_a_sign_in_survives_reloads_until_the_user_signs_out_or_is_removed(tmp_p
         page.reload()
         page.wait_text("#sign-in", "This token is not valid.")
         assert cluster.registry
-        sign_in(page, (cluster.registry.directory / "admin.ddb").read_text())
+        page.type("#sign-in input", (cluster.registry.directory / "admin.ddb").read_text())
+        page.reload("#sign-in button")
         page.wait_text("#facts", "Leader: n1")
         assert not page.complaints
         page.close()
