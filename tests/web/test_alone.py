@@ -30,6 +30,7 @@ window.fetch = top !== window ? top.fetch : async (address, { body } = {}) => {
   }
   if (pathname === "/trace") {
     fake.traced.push(host);
+    if (fake.isSilent) await new Promise(() => {});
     return Response.json({ message: "Not for you." }, { status: 403 });
   }
   if (pathname === "/watch") return new Response(new ReadableStream());
@@ -94,10 +95,17 @@ def test_hidden_playback_shortcuts_are_ignored_and_refreshes_do_not_disturb_scre
     registry.close()
 
 
+def test_stepping_back_before_anything_has_happened_is_harmless(browser: Browser, files: str) -> None:
+    live = browser.open(f"{files}/index.html#live", first=f"{FAKE} fake.isSilent = true;")
+    live.wait_text("nav [aria-current=page]", "Live")
+    live.press("ArrowLeft")
+    assert not live.complaints
+    live.close()
+
+
 def test_an_unknown_url_fragment_shows_the_first_tab(keys: Page) -> None:
-    keys.run("location.hash = 'live'")
-    keys.wait_text("nav [aria-current=page]", "Live")
-    keys.press("ArrowLeft")  # before anything has happened
+    keys.run("location.hash = 'work'")
+    keys.wait_text("nav [aria-current=page]", "Work")
     keys.run("location.hash = '/x'")
     keys.wait_text("nav [aria-current=page]", "Keys")  # the user is no administrator
 
