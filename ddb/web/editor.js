@@ -198,10 +198,12 @@ async function write(op, rev) {
     request.value = valueOf(sent);
     const isCopy = from.rev && key !== from.key; // a copy expires together with its original
     const now = await expiryOf(isCopy ? from.key : key);
-    if (!now.ok) return fail(now);
+    // That is impossible if the original has expired already, or has another user's lease.
+    const losesExpiry = isCopy && (now.ok ? !now.rev && (from.ttl || from.lease) : now.error === "forbidden");
+    if (!now.ok && !losesExpiry) return fail(now);
+    if (losesExpiry && !confirm("The copy can't keep the expiry. Make it permanent?")) return tell("Not saved.");
     const isSame = !isCopy && now.rev === from.rev && format(request.value) === format(from.value);
     if (isSame && !from.unconfirmed.length) return tell(open === from ? "No changes to save." : "");
-    if (isCopy && !now.rev && (from.ttl || from.lease) && !mayBePermanent()) return tell("Not saved.");
     Object.assign(request, now.fields, isCopy && { keep_ttl: undefined });
   }
   const reply = await ask(request);

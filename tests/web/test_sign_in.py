@@ -79,3 +79,17 @@ def test_a_limited_user_who_signs_in_at_an_administrators_tab_gets_the_keys(brow
         assert page.text(TAB) == "Keys" and page.run("location.hash") == "#keys/"
         page.wait_text("#list", "app/")
         assert "leader" not in page.text()
+
+
+def test_copying_a_key_with_another_users_lease_asks_before_making_it_permanent(browser, cluster):
+    db = cluster.client()
+    lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
+    db.call({"op": "put", "key": "app/held", "value": 1, "lease": lease})
+    url = f"https://{cluster.nodes[0].address}/#keys/?key=app/held"
+    with closing(browser.open(url, first="confirm = (text) => (window.asked = text)")) as page:
+        sign_in(page, "app")
+        page.wait_text("#doing", "Edit key")
+        page.type("#key", "app/copy")
+        page.click("#editor .main")
+        assert "expires" not in page.wait_text("#told", "Saved.")
+        assert "permanent" in page.run("asked") and db.get("app/copy").value == 1
