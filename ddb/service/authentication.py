@@ -98,13 +98,13 @@ class Authentication:
         self, operation: Operation, begin: Begin, request: dict[str, Any], responder: Responder, user: User | None
     ) -> None:
         if user is not None:
-            begin = self._for_user(operation, begin, request["op"], user.id)
+            begin = self._for_user(operation, begin, request, user.id)
         if operation.ordering is None:
             begin(request, responder)
         else:
             self._order.add(operation.ordering, begin, request, responder)
 
-    def _for_user(self, operation: Operation, begin: Begin, op: str, user: int) -> Begin:
+    def _for_user(self, operation: Operation, begin: Begin, request: dict[str, Any], user: int) -> Begin:
         """Wrap the handler `begin`, so that it runs only if `user` has the right that `operation` needs. Raises
         Forbidden if the right is checked at once and is missing."""
         if operation.takes_user:
@@ -112,8 +112,10 @@ class Authentication:
         if operation.action is Action.WRITE or operation.who in (Who.USERS, Who.BY_KEYS, Who.OWNER):
             return begin  # the rights depend on the command, so they are checked when it is applied or answered
         # These operations must work without a leader: a trace, for example, has to show an election. So check the
-        # rights against the local state, without asking the leader whether that is current.
-        if operation.without_leader:
+        # rights against the local state, without asking the leader whether that is current. So must healing a
+        # fault, which may be the reason why there is no leader. That is harmless, because faults heal by themselves.
+        op = request["op"]
+        if operation.without_leader or (op == "fault" and request.get("do") == "heal"):
             self.check(user, [op])
             return begin
         return partial(self._begin_checked, begin, user)

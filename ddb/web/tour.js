@@ -1,16 +1,14 @@
 // A guided tour. Its text is in index.html, and steps.js says what each step does and shows.
 //
 // The tour goes at the reader's pace. A step plays its events slowly, and explains them while the picture holds still.
-// Faults last for as long as the tour is open, and heal when it ends. But a secured cluster needs a leader to authorize
-// a request about a fault. So once it loses its majority, the tour waits for the faults to heal by themselves.
+// Faults last for as long as the tour is open, and heal when it ends.
 
 import { ask } from "./connection.js";
 import { act } from "./members.js";
 import { shortNames } from "./names.js";
 import { $, passFocus, say } from "./page.js";
-import { isThere, margin } from "./states.js";
+import { isThere } from "./states.js";
 import { steps } from "./steps.js";
-import { headers } from "./token.js";
 
 const PROLONG_MS = 5000; // a fault heals 30 s after the last such request, so a closed page leaves none behind
 const EFFECT_MS = 10000; // after an action, its button stays disabled this long, while the tour waits for the effect
@@ -168,20 +166,17 @@ export class Tour {
     const { scene, head } = this.#player;
     const { action, names, isPreparation } = this.#offer();
     const isPlaying = scene && !this.#isWaiting && head < (scene.last ?? this.#recording.end);
+    const isBusy = isPlaying || Date.now() < this.#busyUntil;
     const isBarred = FAULTS.includes(action) && !this.#state?.faults;
-    const mustWait = action === "heal" && !isBarred && !!headers().Authorization && margin(this.#recording.present) < 0;
-    const isBusy = isPlaying || mustWait || Date.now() < this.#busyUntil;
     const short = shortNames((this.#state?.members ?? []).map((member) => member.name));
     const listed = () => names.map((name) => short.get(name) ?? name).join(", ");
     let label = isBusy ? "Playing …" : (LABELS[action]?.replace("#", listed) ?? "Waiting …");
-    if (mustWait) label = `Waiting for ${listed()} …`;
     if (this.#isDone) label = this.#at + 1 < steps.length ? "Next" : "Finish";
     say($("#next"), label);
     $("#next").ariaDisabled = String(!this.#isDone && (!action || isBusy || isBarred));
     if (this.#isDone && document.activeElement === $("#skip")) $("#next").focus({ preventScroll: true });
     [task.hidden, lesson.hidden, $("#skip").hidden] = [this.#isDone, !this.#isDone, this.#isDone];
     $("#barred").hidden = this.#isDone || !isBarred;
-    $("#returning").hidden = this.#isDone || !mustWait;
     $("#prepare").hidden = this.#isDone || !isPreparation || isBusy || isBarred;
     say($("#failure"), this.#isDone ? "" : this.#failure);
     const { length } = this.#recording.present;

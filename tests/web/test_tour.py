@@ -183,7 +183,7 @@ def test_the_tour_can_be_completed_on_a_real_cluster_using_only_the_next_button(
 
 
 @pytest.mark.slow
-def test_the_tour_of_a_secured_cluster_waits_for_the_majority_to_return(browser: Browser, tmp_path: Path) -> None:
+def test_the_tour_of_a_secured_cluster_brings_back_a_lost_majority(browser: Browser, tmp_path: Path) -> None:
     with Up(tmp_path, "--secure") as up:
         up.wait_ready()
         page = browser.open(f"https://{up.addresses[0]}/", *LAPTOP, prefers_reduced_motion="reduce")
@@ -194,9 +194,10 @@ def test_the_tour_of_a_secured_cluster_waits_for_the_majority_to_return(browser:
             page.click("#skip")
         page.wait_text("#next", "Kill")
         page.click("#next")
-        page.wait_text("#tour", "brings the members back for you")
-        assert page.text("#next").startswith("Waiting for n") and page.run("next.ariaDisabled") == "true"
-        page.wait_text("#tour", "That restored the majority", 90)
+        page.wait("next.textContent.startsWith('Bring') && next.ariaDisabled === 'false'", 60)
+        page.click("#next")
+        page.wait("failure.textContent || tour.innerText.includes('That restored the majority')", 60)
+        assert not page.text("#failure")
         assert not page.complaints
         page.close()
         up.stop()
