@@ -323,6 +323,16 @@ REVOCATIONS = {
 }
 
 
+def test_without_a_leader_an_administrator_may_heal_a_fault_but_not_cause_one(three):
+    follower = three.followers[0]
+    talks = {name: Talk(three, follower, name) for name in ("admin", "reader")}
+    for name in (three.leader, three.followers[1]):
+        three.cluster.kill(name, False, 1e9)
+    asked = [("admin", "heal"), ("admin", "kill"), ("admin", "prolong"), ("reader", "heal")]
+    errors = [talks[user].ask(op="fault", name=follower, do=do, timeout=1)["error"] for user, do in asked]
+    assert errors == ["bad_request", "no_leader", "no_leader", "forbidden"]  # only `ddb up` offers faults
+
+
 @pytest.mark.parametrize("error", REVOCATIONS)
 def test_a_follower_that_has_not_heard_of_a_revocation_still_refuses_the_user(three, error):
     refused = [
