@@ -15,6 +15,7 @@ import { dateAndTime, number, WHO_STOPS } from "./words.js";
 
 const THEIRS_CHARACTERS = 20000;
 const INVALID = "This is not valid JSON, so nothing was saved.";
+const LEAVE_UNCONFIRMED = "Your last write is unconfirmed, and may still be applied. Discard the text in the editor?";
 const UP_TO_DATE = /^(Saved|No changes to save)\. ?/; // the next edit makes these messages wrong
 const DONE = { put: "saved", delete: "deleted" };
 const UNCONFIRMED = [undefined, "timeout", "internal"]; // a write that fails with such an error may still be applied
@@ -34,7 +35,8 @@ const isInHistory = () => document.activeElement.closest("#history"); // loading
 const isInUse = () => isInHistory() || document.activeElement === $("#value"); // reloading would move the cursor
 const isGone = () => (open.reported ?? open.rev) === 0;
 export const isChosenGone = () => open.key === chosen && !open.doubt && isGone();
-const mayLeave = () => !isEdited() || confirm("Discard your unsaved changes?");
+const leaving = () => (isWriting || open.unconfirmed.length ? LEAVE_UNCONFIRMED : "Discard your unsaved changes?");
+const mayLeave = () => !isEdited() || confirm(leaving());
 const isLocked = () => isStale || isLoading || open.doubt === "unread";
 const tell = (text) => say($("#told"), text);
 
@@ -183,7 +185,7 @@ export async function expiryOf(key) {
 }
 
 // A key that is gone has no lease or time to keep. A lock that came back this way would be held forever.
-const mayBePermanent = () => confirm("This key was set to expire. Restore it as a permanent key?");
+const mayBePermanent = () => confirm("This key was set to expire. Create it again as a permanent key?");
 
 /** Put or delete the key in the editor, if its revision is `rev`. */
 async function write(op, rev) {
@@ -202,6 +204,8 @@ async function write(op, rev) {
     const losesExpiry = isCopy && (now.ok ? !now.rev && (from.ttl || from.lease) : now.error === "forbidden");
     if (!now.ok && !losesExpiry) return fail(now);
     if (losesExpiry && !confirm("The copy can't keep the expiry. Make it permanent?")) return tell("Not saved.");
+    const addsExpiry = isCopy && rev && (now.fields?.ttl || now.fields?.lease);
+    if (addsExpiry && !confirm(`${keyText(key)} will then expire with the original. Save?`)) return tell("Not saved.");
     const isSame = !isCopy && now.rev === from.rev && format(request.value) === format(from.value);
     if (isSame && !from.unconfirmed.length) return tell(open === from ? "No changes to save." : "");
     Object.assign(request, now.fields, isCopy && { keep_ttl: undefined });

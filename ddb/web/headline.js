@@ -29,10 +29,11 @@ function judge(members, state, isBrief = false, short = new Map()) {
     return ["bad", `Outage: only ${there} up.`, "Writes have stopped.", remedy, cutOff];
   }
   const absent = [about(silent, "is unreachable. Restart it.", "are unreachable. Restart them."), cutOff];
-  const leader = leaderOf(members);
+  const statusOf = ({ name }) => state?.members.find((one) => one.name === name && one.answers)?.status ?? {};
+  // The recording lags behind `state`, so its leader may have stepped down.
+  const leader = leaderOf(members.filter((member) => (statusOf(member).role ?? "leader") === "leader"));
   if (!leader) return ["warn", "No leader: writes are waiting.", "An election is in progress.", ...absent];
 
-  const statusOf = ({ name }) => state?.members.find((one) => one.name === name && one.answers)?.status ?? {};
   const marginWithout = (some) => margin(members.map((one) => (some.includes(one) ? { ...one, answers: false } : one)));
   const full = members.filter((member) => statusOf(member).read_only);
   if (full.includes(leader) || marginWithout(full) < 0) {

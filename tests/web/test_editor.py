@@ -375,7 +375,7 @@ def test_restoring_a_key_that_expired_while_open_asks_for_confirmation_once(edit
     page.wait("!!document.querySelector('#past header button')")
     page.run("window.questions = [], confirm = (question) => questions.push(question)")
     assert editor.save(button=button) == "a"
-    assert page.run("questions") == ["This key was set to expire. Restore it as a permanent key?"]
+    assert page.run("questions") == ["This key was set to expire. Create it again as a permanent key?"]
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])
@@ -465,3 +465,23 @@ def test_copying_a_key_that_has_expired_asks_before_making_it_permanent(editor, 
     assert editor.save("Not saved.") is None
     page.run("void (confirm = () => true)")
     assert editor.save("Saved.") == "a" and "expires" not in page.text("#told")
+
+
+def test_copying_an_expiring_key_over_another_asks_first(editor, page):
+    editor.open("a", ttl=3600)
+    editor.key += " permanent"
+    editor.put("b")
+    page.type("#key", editor.key)
+    editor.save("already exists")
+    page.run("void (confirm = (question) => void (window.asked = question))")
+    assert editor.save("Not saved.", "[value=anyway]") == "b" and "ttl" not in editor.get()
+    assert "will then expire" in page.run("asked")
+
+
+def test_leaving_after_an_unconfirmed_save_does_not_claim_to_discard_it(editor, page):
+    editor.open("old")
+    page.run("net.pause(), net.fault = 'timeout', void (confirm = (question) => void (window.asked = question))")
+    page.type("#value", "new")
+    editor.save("may or may not")
+    assert not page.run("import('./web/editor.js').then(({ choose }) => choose('other'))")
+    assert "may still be applied" in page.run("asked")

@@ -92,3 +92,11 @@ def test_a_warning_stands_in_its_members_row_unless_several_report_it(page):
     page.wait_text("#facts", "2 warnings: see Health.")
     assert [row["Warnings"] for row in members(page)] == ["<b>Mine.", "none", "none"]
     assert page.text("#shared") == "Ours."
+
+
+def test_a_leader_that_has_just_stepped_down_does_not_count(page):
+    recorded = [{"name": "a", "voter": True, "answers": True, "role": "leader", "term": 1}]
+    state = {"members": [{"name": "a", "answers": True, "status": {"role": "follower"}}]}
+    show = f"showHeadline({json.dumps(recorded)}, {json.dumps(state)})"
+    shown = page.run(f"import('./web/headline.js').then(({{ showHeadline }}) => ({show}, headline.textContent))")
+    assert shown == "No leader: writes are waiting."
