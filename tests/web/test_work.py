@@ -24,7 +24,7 @@ window.fetch = async (address, options) => {
   const request = JSON.parse(options?.body ?? "{}");
   const isHeader = request.op === "work_status" && !request.queue;
   if (isHeader) top.polls = (top.polls ?? 0) + 1;
-  else if (request.op && request.op !== "status") top.sent.push(request); // stale.js polls `status`
+  else if (request.op && !["status", "health", "members"].includes(request.op)) top.sent.push(request); // not polls
   const reply = await top.intercept?.(request);
   return reply ? Response.json(reply) : load(address, request.op ? { ...options, body: JSON.stringify(request) } : options);
 };
