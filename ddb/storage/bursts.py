@@ -17,6 +17,12 @@ BULK_BYTES_MAX: Final = 64 << 20  # between two pauses
 PAUSE_MS: Final = 1000
 
 
+def is_burst(size_bytes: int) -> bool:
+    """Whether versions of this size deserve a checkpoint. Sustained load always finds a little in the reserve, so there
+    is a margin. Otherwise it would cause one checkpoint after another."""
+    return size_bytes > 1.25 * ADDED_BYTES_MAX
+
+
 class Bursts:
     """Decides how many bytes of versions a checkpoint may add."""
 

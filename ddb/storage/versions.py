@@ -104,7 +104,7 @@ class Versions:
 
     def _thin(self, now_ms: int) -> None:
         kept, size = self._thinned(self._new)
-        self.has_burst = size > bursts.ADDED_BYTES_MAX
+        self.has_burst = bursts.is_burst(size)
         # Thinning costs about a tenth as much as a put. To save that cost, find floods, and drop their keys on arrival.
         sample = set(map(_key, self._new[::SAMPLED_EVERY])).difference(map(_key, kept))
         shapes = Counter(tuple(re.split(ID, key)) for key in sample)  # the text between the ids

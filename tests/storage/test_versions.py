@@ -251,6 +251,20 @@ def test_bursts_get_checkpoints_until_the_reserve_is_used_up_and_again_after_a_r
     db.store.close()
 
 
+def test_sustained_load_gets_no_checkpoints_from_the_refill_of_the_reserve(tmp_path, monkeypatch):
+    set_limits(monkeypatch, ADDED_BYTES_MAX=20_000, RESERVE_BYTES=50_000, REFILL_BYTES_PER_S=1000)
+    db = Db(tmp_path / "store.db", retain_entries=0)
+    due = []
+    with db.store:
+        for number in range(600):
+            db.now_ms += 50
+            db.write(put(f"k{number % 200}", f"{number:500}"))
+            if db.store.versions.has_burst:
+                db.checkpoint()
+                due.append(number)
+    assert max(due, default=0) < 200
+
+
 def test_bulk_writes_get_their_allowance_again_only_after_a_pause(tmp_path, monkeypatch):
     set_limits(monkeypatch, ADDED_BYTES_MAX=20_000, RESERVE_BYTES=0, BULK_BYTES_MAX=150_000)
     db = Db(tmp_path / "store.db", retain_entries=0)
