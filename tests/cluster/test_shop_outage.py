@@ -1,6 +1,6 @@
 """The manual's shop.py under steady traffic, through a whole outage, with a restart in the middle.
 
-With `-s`, the first two tests print the figures in docs/performance.md. Under `-e proofs`, the outage lasts a minute.
+With `-s`, the first two tests print how long requests and recovery took. Under `-e proofs`, the outage lasts a minute.
 """
 
 import contextlib
