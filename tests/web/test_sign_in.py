@@ -1,4 +1,4 @@
-"""What a user finds on the dashboard after signing in, also where somebody else was signed in before."""
+"""The dashboard after a user signs in, including when another user was signed in before."""
 
 from __future__ import annotations
 
